@@ -16,7 +16,8 @@ from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.settings_schema import AGE_MAX_MS, Kind, Schema, setting
 
 COUNT, BYTES, MILLISECONDS, BOOL, CHOICE, TEXT = Kind
-LEASE_MS_MIN, LEASE_MS_MAX = 100, 12 * 3_600_000
+LEASE_MS_MIN = 100
+LEASE_MS_MAX = 12 * 3_600_000
 DELAY_MS_MAX = 30 * 86_400_000
 _KEYS_MAX = 1_000_000
 _SAMPLE_MAX = 1_000_000

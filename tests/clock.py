@@ -31,7 +31,9 @@ class LoopClock:
         """Skip whatever time the loop would sleep, unless its threads are at work. Not for work with sockets, for which
         nothing would wait any more."""
         selector = self._loop._selector  # type: ignore[attr-defined]
-        select, run, on_threads = selector.select, self._loop.run_in_executor, list[asyncio.Future[object]]()
+        select = selector.select
+        run = self._loop.run_in_executor
+        on_threads = list[asyncio.Future[object]]()
 
         def noted(*arguments: Any) -> asyncio.Future[object]:
             on_threads.append(run(*arguments))

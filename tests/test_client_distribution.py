@@ -43,7 +43,8 @@ OPTIONAL = {
 }
 """The imports that the client can do without."""
 UNIX_ONLY = {"fcntl", "grp", "pwd", "resource", "syslog", "termios"}
-PACKAGES_MAX, BYTES_MAX = 10, 50_000_000
+PACKAGES_MAX = 10
+BYTES_MAX = 50_000_000
 
 
 @pytest.fixture(scope="module")
@@ -55,7 +56,8 @@ def graph() -> grimp.ImportGraph:
 
 def reached(graph: grimp.ImportGraph, without: Iterable[tuple[str, str]]) -> set[str]:
     """Return all that the client imports, at once or later."""
-    found, waiting = set(), ["raftmq.blocking", *graph.find_descendants("raftmq.client")]
+    found = set()
+    waiting = ["raftmq.blocking", *graph.find_descendants("raftmq.client")]
     while waiting:
         if (module := waiting.pop()) and module not in found:
             found.add(module)
@@ -80,7 +82,8 @@ def by_name(*lists: list[str]) -> dict[str, Requirement]:
 
 
 def test_the_client_imports_exactly_what_its_distribution_declares(graph: grimp.ImportGraph) -> None:
-    required, extras = CLIENT["project"]["dependencies"], CLIENT["project"]["optional-dependencies"].values()
+    required = CLIENT["project"]["dependencies"]
+    extras = CLIENT["project"]["optional-dependencies"].values()
     assert needed(reached(graph, OPTIONAL)) == set(by_name(required))
     everything = reached(graph, ())
     assert needed(everything) == {*by_name(required, *extras), "zstandard"}
@@ -151,7 +154,8 @@ with raftmq.blocking.connect(sys.argv[1], tls="certs/ca.pem", user="billing", pa
 def test_client_distribution_installs_small_and_works_alone(repository: Path, tmp_path: Path, source: str) -> None:
     python = install(tmp_path, repository, "raftmq-client", "deploy/client", source) / "python"
     [packages] = tmp_path.glob("venv/lib/*/site-packages")
-    count, size = len(list(packages.glob("*.dist-info"))), sum(path.stat().st_size for path in packages.rglob("*"))
+    count = len(list(packages.glob("*.dist-info")))
+    size = sum(path.stat().st_size for path in packages.rglob("*"))
     assert count <= PACKAGES_MAX
     assert size <= BYTES_MAX
     for arguments in (("-m", "raftmq"), ("-c", "import raftmq.sim"), ("-c", "import raftmq.chaos")):

@@ -112,7 +112,8 @@ def test_helm_hook_cannot_delete_the_volume_claim_of_a_remaining_node(replicas: 
 @needs_helm
 @pytest.mark.parametrize("source", ["mirror.fromKafka={0}:1", "mirror.fromRaftmq={0}:1,mirror.user={0}"])
 def test_helm_escapes_kubernetes_variable_references_in_values(source: str) -> None:
-    text, escaped = "a$(RAFTMQ_USER)$$b", "a$$(RAFTMQ_USER)$$$$b"
+    text = "a$(RAFTMQ_USER)$$b"
+    escaped = "a$$(RAFTMQ_USER)$$$$b"
     buckets = "backup.url=s3://b/{0},restore.url=s3://b/{0},restore.at={0},restore.point={0}"
     values = f"{source},mirror.existingSecret=s,mirror.topics[0]={{0}},mirror.exclude[0]={{0}},{buckets}"
     done = template(values.format(text))

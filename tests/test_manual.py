@@ -107,7 +107,8 @@ def commands_in(line: str) -> Iterator[list[str]]:
 
 def mistakes_in(arguments: list[str]) -> list[str]:
     """Return the subcommand, options and settings in a `raftmq` command that do not exist or are invalid."""
-    name, rest = "raftmq", list(takewhile(lambda word: word != "--", arguments))
+    name = "raftmq"
+    rest = list(takewhile(lambda word: word != "--", arguments))
     while rest and f"{name} {rest[0]}" in all_commands():
         name = f"{name} {rest.pop(0)}"
     command = all_commands()[name]

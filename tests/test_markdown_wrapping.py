@@ -67,7 +67,8 @@ def test_markdown_formatter_leaves_full_lines_tables_code_blocks_and_links_uncha
 
 def test_markdown_formatter_keeps_an_inline_code_span_on_one_line(project: Path) -> None:
     """Some tests take commands from the manual, line by line."""
-    page, command = project / "page.md", "`raftmq cluster add-node 4`"
+    page = project / "page.md"
+    command = "`raftmq cluster add-node 4`"
     page.write_text(f"{'a' * (WIDTH - 20)} {command} {WORDS}\n")
     assert rumdl(project, "fmt") == 0
     assert f"\n{command}" in page.read_text()

@@ -109,6 +109,7 @@ def test_client_works_from_a_pip_target_directory_and_a_source_checkout_takes_pr
     pip(environment, *INSTALL, "--target", target, wheels["raftmq-client"])
     assert describe(environment, target)[0] == "client"
     assert describe(environment, target, sources)[0] == "full"
-    command, variables = [environment / "venv/bin/python", "-m", "raftmq"], os.environ | {"PYTHONPATH": str(target)}
+    command = [environment / "venv/bin/python", "-m", "raftmq"]
+    variables = os.environ | {"PYTHONPATH": str(target)}
     ended = subprocess.run(command, cwd=environment, env=variables, capture_output=True, text=True, check=False)
     assert "raftmq.cli is not part of raftmq-client" in ended.stderr

@@ -357,7 +357,8 @@ async def test_node_that_lost_its_wal_sync_checkpoint_file_can_lead_a_new_single
 async def test_sighup_reopens_a_rotated_log_and_the_node_keeps_serving(single: LocalCluster) -> None:
     await single.start_all()
     await single.wait_ready()
-    log, pid = single.log_file(ONE), single.pid(ONE)
+    log = single.log_file(ONE)
+    pid = single.pid(ONE)
     log.rename(log.with_suffix(".1"))
     os.kill(pid, signal.SIGHUP)
 

@@ -53,7 +53,9 @@ def test_every_setting_round_trips_through_text_and_protobuf(of: str, name: str)
 )
 def test_cleanup_policies_and_explicit_zero_settings_round_trip(settings: TopicSettings) -> None:
     """A tombstone retention of zero must not become the default of one day."""
-    answer, created, altered = broker_pb2.TopicInfo(), storage_pb2.TopicCreated(), storage_pb2.TopicAltered()
+    answer = broker_pb2.TopicInfo()
+    created = storage_pb2.TopicCreated()
+    altered = storage_pb2.TopicAltered()
     TOPIC_SETTINGS.write(TOPIC_SETTINGS.complete(settings), answer)
     assert TopicSettings(**TOPIC_SETTINGS.given(answer)) == settings  # type: ignore[arg-type]
     for event in (created, altered):

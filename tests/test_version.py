@@ -43,7 +43,8 @@ def test_clone_shallow_clone_and_archive_have_the_same_build_version(repository:
 def test_build_version_differs_per_commit_and_increases_over_time(
     repository: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    first, same_second = version(repository), version(commit(repository))
+    first = version(repository)
+    same_second = version(commit(repository))
     monkeypatch.setenv("GIT_COMMITTER_DATE", "2030-01-02T03:04:06Z")
     assert first != same_second
     assert Version(RELEASES[-1].version) < Version(same_second) < Version(version(commit(repository)))

@@ -68,7 +68,8 @@ async def compare_throughput(cluster: LocalCluster, client: raftmq.Client, role:
     for size, count in LOADS[role].items():
         rates: dict[str, list[float]] = {language: [] for language in PROGRAMS}
         for turn in range(ROUNDS):
-            topic, value = f"{role}-{size}-{turn}", bytes(size)
+            topic = f"{role}-{size}-{turn}"
+            value = bytes(size)
             await client.admin.create_topic(topic, partitions=3)
             async with client.producer(topic) as producer:
                 for _ in range(count):

@@ -81,7 +81,9 @@ def _integer(least: int, most: int = 2**31 - 1) -> Schema:
 
 
 def values_schema() -> Schema:
-    text, flag, anything = {"type": "string"}, {"type": "boolean"}, {"type": "object"}
+    text = {"type": "string"}
+    flag = {"type": "boolean"}
+    anything = {"type": "object"}
     name = _text("[a-z0-9.-]*")
     labels = {"type": "object", "additionalProperties": text}
     number = r"[0-9]+(\.[0-9]+)?"
@@ -90,7 +92,8 @@ def values_schema() -> Schema:
     amounts = _section(cpu=_text(f"{number}m?") | {"type": ["string", "number"]}, memory=size)
     amounts["patternProperties"] = {"^(ephemeral-storage|hugepages-.+|.+/.+)$": {}}
     resources = _section(requests=amounts, limits=amounts, claims=_list(anything))
-    duration, bucket_url = _text(f"{number}[smhd]"), _text("(s3://[A-Za-z0-9][A-Za-z0-9._-]*(/[^?#]*)?)?")
+    duration = _text(f"{number}[smhd]")
+    bucket_url = _text("(s3://[A-Za-z0-9][A-Za-z0-9._-]*(/[^?#]*)?)?")
     addresses = _text(r"([^\s,]+:[0-9]+(,[^\s,]+:[0-9]+)*)?")
     push = _section(
         topic=_text(".+"),

@@ -28,7 +28,9 @@ from raftmq.testing import seaweedfs
 from raftmq.testing.cluster_launcher import HOST, PORTS, configuration, free_ports, started
 
 MIB = 2**20
-BATCHES, RECORDS, RECORD_BYTES = 1_024, 64, 4_096
+BATCHES = 1_024
+RECORDS = 64
+RECORD_BYTES = 4_096
 DELAY_S = 0.05
 ROUNDS = 3
 HOT_S = 12.0
@@ -92,7 +94,8 @@ def p99_ms(bootstrap: str) -> float:
     """
 
     async def latencies() -> list[float]:
-        times, until = [], time.monotonic() + HOT_S
+        times = []
+        until = time.monotonic() + HOT_S
         async with connect(bootstrap) as client, client.producer("hot") as producer:
             while (began := time.monotonic()) < until:
                 await producer.send(b"x")
@@ -156,7 +159,8 @@ async def measure_history(folder: Path, ports: range, tiered: TieredStorage) -> 
         for parts in (1, 9):
             await produce(client, "t", parts * BATCHES // 2)
             await wait_uploaded(client, "t")
-            moves, restarts = [], []
+            moves = []
+            restarts = []
             for _ in range(ROUNDS):
                 (source,) = (await client.admin.describe_topic("t")).partitions[0].replicas
                 (target,) = (node for node in cluster.nodes if node != source)

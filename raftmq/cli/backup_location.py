@@ -160,7 +160,8 @@ class BackupLocation:
             return None
         if self.point is not None:
             raise typer.BadParameter("it cannot be combined with --point", param_hint="--at")
-        text, now = self.at.strip().removesuffix(" ago").replace(" UTC", "Z"), datetime.now(UTC)
+        text = self.at.strip().removesuffix(" ago").replace(" UTC", "Z")
+        now = datetime.now(UTC)
         moment = now if text == "now" else time_option(text, "--at", now=now)
         assert moment is not None
         if moment > now + CLOCK_TOLERANCE:
@@ -193,11 +194,13 @@ class BackupLocation:
         from raftmq.node.object_store.interface import ObjectStoreError
         from raftmq.node.object_store.retrying import RetryingStore
 
-        at_ms, chosen = self.at_ms(), []
+        at_ms = self.at_ms()
+        chosen = []
 
         async def work() -> None:
             with command_errors(), output.notices.status(escape(f"reading {self.location}")) as status:
-                key, store = read_key(self.key_file), open_bucket(self.location)
+                key = read_key(self.key_file)
+                store = open_bucket(self.location)
                 points = await list_points(store)
                 chosen.append(point := choose(points, at_ms, self.point, time.time_ns() // 1_000_000))
 

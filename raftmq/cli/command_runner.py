@@ -234,7 +234,8 @@ async def _until_sigterm(command: Callable[[], Work]) -> None:
 
     This lets a consumer leave its group, and a worker release its messages.
     """
-    loop, task = asyncio.get_running_loop(), asyncio.current_task()
+    loop = asyncio.get_running_loop()
+    task = asyncio.current_task()
     assert task is not None
 
     def end() -> None:

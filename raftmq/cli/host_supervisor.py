@@ -70,7 +70,8 @@ class HostSupervisor:
             for node, code in self._exited():
                 if code in self._fatal_codes:
                     _report(f"process {node} {_describe(code)}; stopping all processes of this host")
-                    self._exit_code, self._is_stopping = self._exit_code or code, True
+                    self._exit_code = self._exit_code or code
+                    self._is_stopping = True
                 elif not self._is_stopping:
                     _report(f"process {node} {_describe(code)}; restarting it")
                     self._start_at[node] = time.monotonic() + RESTART_DELAY_S

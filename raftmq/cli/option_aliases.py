@@ -41,8 +41,13 @@ class OldOption(TyperOption):
 
     def __init__(self, option: Any, old_name: str, *, negates: bool = False) -> None:
         vars(self).update(vars(option))
-        self.name, self.opts = old_name.replace("-", "_"), [old_name]
-        self.hidden, self.is_eager, self.required, self.expose_value, self.envvar = True, True, False, False, None
+        self.name = old_name.replace("-", "_")
+        self.opts = [old_name]
+        self.hidden = True
+        self.is_eager = True
+        self.required = False
+        self.expose_value = False
+        self.envvar = None
         self._option = option
         self._negates = negates
 

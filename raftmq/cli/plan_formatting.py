@@ -54,7 +54,8 @@ def tables(plan: OperationPlan) -> RenderableType:
 
 def afterwards(operation: OperationDescription) -> str:
     """Return a hint with the commands that undo a cluster operation or, for a new node, rebalance onto it, or ""."""
-    plan, node = operation.plan, operation.node_id
+    plan = operation.plan
+    node = operation.node_id
     if operation.kind == "add_node":
         return f"afterwards 'raftmq cluster balance' gives node {node} its share of the replicas"
     if plan is None or not plan.moves or operation.kind == "repair_node":

@@ -69,7 +69,8 @@ def has_ended(pid: int) -> bool:
     except OSError:
         return True
     # A process is a zombie as soon as its main thread has exited, but its sockets stay open until the last one has.
-    state, threads = fields[0], int(fields[17])
+    state = fields[0]
+    threads = int(fields[17])
     return state in ("Z", "X") and threads <= 1
 
 

@@ -143,7 +143,8 @@ def local_node_id(cluster: ClusterConfig, host_name: str) -> int:
 
 
 def _development_summary(node: NodeConfig) -> str:
-    entry, host = node.entry, node.client_address.host
+    entry = node.entry
+    host = node.client_address.host
     scheme = "http" if node.cluster.tls is None else "https"
     rows = (
         ("Console", f"{scheme}://", entry.http_port),

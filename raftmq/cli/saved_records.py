@@ -19,7 +19,9 @@ from raftmq.node.storage.atomic_file import atomic_file
 from raftmq.node.storage.sync_checkpoint import sync_directory
 from raftmq.v1 import exchanges_pb2
 
-DIVERGED, REMOVED, BINDINGS = "diverged.jsonl", "removed.jsonl", "bindings.jsonl"
+DIVERGED = "diverged.jsonl"
+REMOVED = "removed.jsonl"
+BINDINGS = "bindings.jsonl"
 _Write = Callable[[dict[str, object]], None]
 
 

@@ -34,7 +34,8 @@ _COLOURS = {Level.HEALTHY: "green", Level.DEGRADED: "yellow", Level.UNAVAILABLE:
 
 def render(snapshot: Snapshot, *, by_process: bool = False) -> RenderableType:
     """Format the status with one row for each host or, with `by_process`, for each process."""
-    cluster, state = snapshot.cluster, health(snapshot)
+    cluster = snapshot.cluster
+    state = health(snapshot)
     colour = f"bold {_COLOURS[state.level]}"
     # The worst reason comes first, for an operator whom an alert has woken; the other reasons follow as a list.
     health_lines = [str(state)] if state.level is Level.HEALTHY else [f"{state.level.value}: {state.reasons[0]}"]

@@ -16,7 +16,8 @@ from collections.abc import Callable
 
 AT_ONCE_BYTES = 4_096
 """A pipe that is ready for writing takes this many bytes without blocking."""
-WAIT_MIN_S, WAIT_MAX_S = 0.001, 0.05
+WAIT_MIN_S = 0.001
+WAIT_MAX_S = 0.05
 
 
 async def write_taken(lines: bytes) -> None:

@@ -40,7 +40,8 @@ def _given(parameters: Mapping[str, Any], method: Callable[..., object]) -> dict
 
     Raises InvalidArgument for a keyword argument that is neither a parameter nor a setting.
     """
-    names, arguments = [setting.name for setting in TOPIC_SETTINGS], {**parameters, **parameters["settings"]}
+    names = [setting.name for setting in TOPIC_SETTINGS]
+    arguments = {**parameters, **parameters["settings"]}
     for name in parameters["settings"]:
         if name not in names:
             known = dict.fromkeys(

@@ -403,7 +403,8 @@ class BlockingWorker(Facade[QueueWorker]):
 
         An ``async def`` handler runs in the client's event loop, receives a `QueueMessage`, and must not block.
         """
-        thread, function = self._thread, cast(Callable[[object], object], handle)
+        thread = self._thread
+        function = cast(Callable[[object], object], handle)
         in_range(1, 2**31 - 1, concurrency=concurrency)
 
         async def call(message: QueueMessage) -> None:

@@ -57,7 +57,8 @@ class _SurveyCollector:
         If `node` is given, the node behind `channel` forwards the request to it. Raises PreconditionFailed if the node
         belongs to another cluster.
         """
-        describe, list_replicas = cluster_pb2.DescribeClusterRequest, cluster_pb2.ListReplicasRequest
+        describe = cluster_pb2.DescribeClusterRequest
+        list_replicas = cluster_pb2.ListReplicasRequest
         described, listed = await asyncio.gather(
             channel.call(rpc_methods.DESCRIBE_CLUSTER, describe(node_id=node), timeout_ms=SURVEY_TIMEOUT_MS),
             channel.call(rpc_methods.LIST_REPLICAS, list_replicas(node_id=node), timeout_ms=SURVEY_TIMEOUT_MS),
@@ -161,8 +162,10 @@ class Cluster(ClientPart):
         This takes a few seconds if nodes do not respond. `named` lists nodes that are expected in the cluster, in
         addition to those that other nodes know. Raises Unavailable if no node responds.
         """
-        named, metadata = tuple(named), self._router.metadata
-        answers, asked = _SurveyCollector(metadata), dict.fromkeys(metadata.channels())
+        named = tuple(named)
+        metadata = self._router.metadata
+        answers = _SurveyCollector(metadata)
+        asked = dict.fromkeys(metadata.channels())
         await asyncio.gather(*map(answers.ask, asked))
         if not answers.views:
             raise most_telling(Unavailable("no node is known"), *answers.errors)

@@ -233,12 +233,14 @@ class Consumer:
         try:
             starts, ends = await self._bounds(topic)
         except UnknownTopic:
-            known, topic = topic, await self._router.metadata.topic(self.topic)
+            known = topic
+            topic = await self._router.metadata.topic(self.topic)
             if topic.topic_id == known.topic_id:
                 raise
             starts, ends = await self._bounds(topic)
         self._topic_id = topic.topic_id
-        self._fetchers, self._turn = {}, []
+        self._fetchers = {}
+        self._turn = []
         for partition in partitions_of(topic, self._partitions):
             self._read(partition, starts[partition], ends.get(partition), may_be_newer=True)
         self._affinity.here()
@@ -302,7 +304,9 @@ class Consumer:
 
         Raises UnknownTopic if `topic` is gone.
         """
-        partitions, start, until = partitions_of(topic, self._partitions), self._start, self._until
+        partitions = partitions_of(topic, self._partitions)
+        start = self._start
+        until = self._until
         offsets: Mapping[int, PartitionOffsets] = {}
         if isinstance(start, str | datetime) or until == "high_watermark":
             offsets = await self._offsets(topic, partitions, start if isinstance(start, datetime) else None)

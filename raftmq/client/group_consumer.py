@@ -246,7 +246,8 @@ class GroupConsumer:
                     "be redelivered"
                 )
         else:
-            topic_ids, offsets = topic_ids_of(offsets), offsets_of(offsets)
+            topic_ids = topic_ids_of(offsets)
+            offsets = offsets_of(offsets)
             expect_offsets_of(metadata, offsets)
             expect_read(offsets, self._owned, self._hand, topic_ids)
             raise_first(await self._commits.commit(offsets, metadata, only_advances=False))
@@ -266,7 +267,8 @@ class GroupConsumer:
 
         Once a batch is used up, or has taken TURN_S, the other partitions are served first.
         """
-        self._hand, self._after_hand = owned, after
+        self._hand = owned
+        self._after_hand = after
         self._hand_free.clear()
         if self._transaction_reads is not None:
             self._transaction_reads.add(owned, after)
@@ -378,7 +380,8 @@ class GroupConsumer:
         has_overslept = self._membership.has_overslept  # read first: the next heartbeat may reset it
         self._is_closed = True
         self._changed.set()
-        tasks, self._tasks = self._tasks, []
+        tasks = self._tasks
+        self._tasks = []
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
@@ -406,7 +409,8 @@ class GroupConsumer:
         Without that commit, an application that blocks the event loop for a whole session and then exits would repeat
         the same work on every run.
         """
-        left, self._left = {**self._left, **self._owned}, {}
+        left = {**self._left, **self._owned}
+        self._left = {}
         if self._settings.commit != "after" or not has_overslept:
             return []
         for key, owned in self._owned.items():
@@ -438,7 +442,10 @@ class GroupConsumer:
         return {key: owned.topic_id for key, owned in self._owned.items() if not owned.is_lost} | dict(self._taking)
 
     if not TYPE_CHECKING:  # deprecated names, hidden from editors
-        assigned, lost, failed, reading = _take_assignment, _lose, _fail, _read_now
+        assigned = _take_assignment
+        lost = _lose
+        failed = _fail
+        reading = _read_now
 
     def __dir__(self) -> list[str]:
         return [name for name in super().__dir__() if name not in ("assigned", "lost", "failed", "reading")]
@@ -479,7 +486,8 @@ class GroupConsumer:
             await self._due.wait()
 
     async def _drop_lost(self) -> None:
-        lost, self._lost = self._lost, []
+        lost = self._lost
+        self._lost = []
         if lost:
             for key in lost:
                 if (owned := self._owned.get(key)) is not None:
@@ -557,7 +565,8 @@ class GroupConsumer:
             for key in new:
                 self._begin(key, new[key], starts[key])
         finally:
-            taking, self._taking = self._taking, {}
+            taking = self._taking
+            self._taking = {}
             if not taking.items() <= self._wanted.items():
                 self._membership.confirm()  # heartbeats since then have reported all of `taking` as read
         try:
@@ -645,7 +654,8 @@ class GroupConsumer:
         """End the transaction. If it was aborted or its outcome is unknown, its records are redelivered unless the
         consumer group has committed their offsets.
         """
-        reads, self._transaction_reads = self._transaction_reads, None
+        reads = self._transaction_reads
+        self._transaction_reads = None
         assert reads is not None
         if is_committed:
             self._commits.committed.update(reads.ends)

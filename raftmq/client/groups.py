@@ -106,7 +106,8 @@ def group_consumer(
     _expect_known(options)
     if not topics:
         raise InvalidArgument("must name at least one topic", field="topic")
-    commit, start = options.get("commit", "after"), options.get("start", "earliest")
+    commit = options.get("commit", "after")
+    start = options.get("start", "earliest")
     if commit not in ("after", "before", "manual", "none"):
         raise InvalidArgument(f'commit must be "after", "before", "manual" or "none", not {commit!r}', field="commit")
     if start not in ("earliest", "latest", "error"):
@@ -115,7 +116,8 @@ def group_consumer(
         )
     if options.get("assignor", "") not in _ASSIGNORS:
         raise InvalidArgument(f"assignor must be one of {sorted(_ASSIGNORS)[1:]}", field="assignor")
-    session_ms, rebalance_ms = options.get("session_timeout_ms", 30_000), options.get("rebalance_timeout_ms", 60_000)
+    session_ms = options.get("session_timeout_ms", 30_000)
+    rebalance_ms = options.get("rebalance_timeout_ms", 60_000)
     in_range(1_000, _HOUR_MS, session_timeout_ms=session_ms, rebalance_timeout_ms=rebalance_ms)
     interval_ms = options.get("commit_interval_ms", 1_000)
     in_range(1, _HOUR_MS, commit_interval_ms=interval_ms)

@@ -196,7 +196,8 @@ class Monitoring(ClientPart):
 
 
 def _record(topic: str, found: monitoring_pb2.FoundRecord) -> ConsumedRecord:
-    stored, record = found.record, found.record.record
+    stored = found.record
+    record = found.record.record
     return ConsumedRecord(
         topic=topic,
         partition=found.partition,

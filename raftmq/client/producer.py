@@ -440,7 +440,9 @@ class Producer:
         else:
             schedule = (deliver_at_ms, expires_at_ms, priority, deliver_after_ms)
             record = self._encode(NewRecord(value, key, headers, timestamp_ms, *schedule))
-            data, size, timestamp = record.data, record.size, record.last_timestamp_ms
+            data = record.data
+            size = record.size
+            timestamp = record.last_timestamp_ms
         if size > self._max_record_bytes:
             self._check_size(size)
         return data, size, timestamp

@@ -178,7 +178,9 @@ class QueueWorker:
         valid if it was extended for another message, or by the broker's clock.
         """
         found: list[QueueMessage] = []
-        ready, lease, lasts = self._ready, None, False
+        ready = self._ready
+        lease = None
+        lasts = False
         while ready and len(found) < most:
             message = ready.popleft()
             if message.delivery.lease is not lease:
@@ -321,7 +323,8 @@ class QueueWorker:
             self._idle.cancel()
         for run in list(self._runs):
             run.end()
-        back, self._ready = list(self._ready), deque()
+        back = list(self._ready)
+        self._ready = deque()
         with self._stop_limit.running():
             await asyncio.gather(_release_all(back), *self._releases)
             await asyncio.gather(*(settler.drained() for settler in self._settlers.values()))
@@ -495,7 +498,8 @@ class QueueWorker:
             self._schedule_idle_check()
             return
         self._demand.be_idle()
-        back, self._ready = list(self._ready), deque()
+        back = list(self._ready)
+        self._ready = deque()
         if back:
             self._release(back)
         for poll in self._waiting:
@@ -534,7 +538,9 @@ class QueueWorker:
             self._release(surplus)
 
     if not TYPE_CHECKING:  # deprecated names, hidden from editors
-        asked, settler, freed = polled, _settler, _freed
+        asked = polled
+        settler = _settler
+        freed = _freed
         forget = let_go = _forget
         abandoned = passed_over = _abandoned
 
@@ -653,7 +659,8 @@ class _Reservation:
 
     def end(self) -> None:
         self._timer.cancel()
-        messages, self._messages = self._messages, 0
+        messages = self._messages
+        self._messages = 0
         if messages:
             self._worker._reserve(-messages)
 
@@ -708,7 +715,8 @@ class _WorkerSource:
     def settled(self, messages: Sequence[QueueMessage]) -> None:
         # This is `QueueMessage.settled` for a whole batch, whose messages have left their key runs in `acknowledge`.
         for message in messages:
-            message.is_settled, message._settle_error = True, None
+            message.is_settled = True
+            message._settle_error = None
         self._worker._leases.forget(*map(_delivery_of, messages))
 
     @contextlib.contextmanager

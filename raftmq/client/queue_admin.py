@@ -242,7 +242,8 @@ class Queues(ClientPart):
             found = [known for known in await self.list_groups(topic, timeout_ms=timeout_ms) if known.group == group]
             if not found:
                 raise UnknownQueueGroup(f"topic {topic} has no queue group {group!r}", field="group")
-            settings, version = replace(found[0].settings, **changes), found[0].version
+            settings = replace(found[0].settings, **changes)
+            version = found[0].version
             return await self.set_group(topic, group, settings, expected_version=version, timeout_ms=timeout_ms)
 
         # Another client has altered the group, or the node that returned its settings had stale metadata.

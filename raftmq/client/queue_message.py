@@ -249,7 +249,8 @@ class QueueMessage:
         if lease_ms is not None and not low <= lease_ms <= LEASE_MS_MAX:
             raise InvalidArgument(f"must be between {low} and {LEASE_MS_MAX}, not {lease_ms}", field="lease_ms")
         check_loop("the message", self.delivery.lease.loop)
-        began, before = asyncio.get_running_loop().time(), self.delivery.lease
+        began = asyncio.get_running_loop().time()
+        before = self.delivery.lease
         alone = alone or before.is_fixed
         if alone:  # set first, since a failed call may still shorten the lease
             surely_ms = min(before.left_ms, LEASE_MS_MIN if lease_ms is None else lease_ms)
@@ -263,7 +264,8 @@ class QueueMessage:
             raise
         if refused:
             raise refused[0]
-        self.delivery.lease.length_ms, self.delivery.lease.since = left_ms, began
+        self.delivery.lease.length_ms = left_ms
+        self.delivery.lease.since = began
         self.delivery.lease.ends_by = self.delivery.lease.loop.time() + left_ms / 1000
         if alone and not self.is_settled:
             self._worker._leases.watch(self.delivery)
@@ -307,7 +309,8 @@ class QueueMessage:
         """Mark an acknowledged or dead-lettered message as finished, and make the next message with its key
         available.
         """
-        run, self._key_run = self._key_run, None
+        run = self._key_run
+        self._key_run = None
         self.settled()
         if run is not None:
             run.go_on()
@@ -316,7 +319,8 @@ class QueueMessage:
         """Requeue the prefetched messages that follow this one with the same key, because this one may be redelivered
         and must come first.
         """
-        run, self._key_run = self._key_run, None
+        run = self._key_run
+        self._key_run = None
         if run is not None:
             run.end()
 
@@ -331,7 +335,9 @@ class QueueMessage:
 
     def _join_transaction(self) -> None:
         """Record that a transaction will acknowledge the message."""
-        self._requested, self._settle_error, self._is_in_transaction = None, None, True
+        self._requested = None
+        self._settle_error = None
+        self._is_in_transaction = True
 
     def _leave_transaction(self, error: BaseException) -> None:
         """Detach the message from a transaction that `error` has aborted. The message stays leased to this consumer."""
@@ -358,7 +364,8 @@ class QueueMessage:
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        block, self._processing = self._processing, None
+        block = self._processing
+        self._processing = None
         if block is not None:
             block.__exit__(kind, error, trace)
         if error is None and self._has_pending_settlement:

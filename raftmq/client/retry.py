@@ -52,7 +52,8 @@ class RetryPolicy:
 
         loop = asyncio.get_running_loop()
         now = loop.time()
-        deadline, first = now + timeout_ms / 1000, now if began is None else began
+        deadline = now + timeout_ms / 1000
+        first = now if began is None else began
 
         def wait_s(state: RetryCallState) -> float:
             """Return the back-off in seconds, which is never shorter than the server requested."""

@@ -143,7 +143,9 @@ class Table(Mapping[K, V]):
         await self._reader.close()
 
     async def __aenter__(self) -> Self:
-        self._records, self._tombstones, self._error = {}, {}, None
+        self._records = {}
+        self._tombstones = {}
+        self._error = None
         self._reader = _Reader(self.topic, self._router, self._settings)
         await self._reader.__aenter__()
         self._task = asyncio.create_task(self._read(), name=f"raftmq-table-{self.topic}")
@@ -210,7 +212,8 @@ class Table(Mapping[K, V]):
                 self._tombstones = {key: new for key, new in self._tombstones.items() if known.get(key) is not new}
 
     def _apply(self, batch: ConsumedBatch) -> None:
-        records, read_key = self._records, self._read_key
+        records = self._records
+        read_key = self._read_key
         # Only then can a key have records in several partitions.
         have_others = len(self._reader.partitions) > 1
         changed: list[K] = []
@@ -319,7 +322,8 @@ class _Reader(Consumer):
         """Wake the callers whose target offsets the table has now reached. With an `error`, fail all waiting
         callers.
         """
-        waits, self._waits = self._waits, []
+        waits = self._waits
+        self._waits = []
         for ends, reached in waits:
             if reached.done():
                 continue  # cancelled

@@ -173,7 +173,8 @@ class TracedProducer(Producer):
         tracing = _tracing()
         if tracing.is_idle():
             return None
-        send_span, context = self._send_span, tracing.context.get_current()
+        send_span = self._send_span
+        context = tracing.context.get_current()
         if send_span is None or not send_span.is_open or send_span.context is not context:
             send_span = _SendSpan(tracing, self.topic, context)
             # Without an enclosing span, records are unrelated, so each starts its own trace.

@@ -59,7 +59,8 @@ class Tracing:
     def __init__(self, provider: TracerProvider | None = None) -> None:
         from opentelemetry import context, propagate, trace
 
-        self.context, self.trace = context, trace
+        self.context = context
+        self.trace = trace
         self._propagate = propagate
         self._provider = provider
         self._tracer = trace.get_tracer("raftmq", __version__, provider)

@@ -151,7 +151,8 @@ class Transaction:
         except BaseException:
             self._user.is_busy = False
             raise
-        self._messages, self._commits = {}, []
+        self._messages = {}
+        self._commits = []
         self._affinity.here()
         self._is_open = True
         return self
@@ -160,7 +161,8 @@ class Transaction:
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         self._affinity.check()
-        self._is_open, is_committed = False, False
+        self._is_open = False
+        is_committed = False
         try:
             if error is None:
                 await self._finish()

@@ -162,7 +162,8 @@ def _error(
 ) -> RaftmqError:
     cls = RaftmqError.by_reason.get(reason)
     if cls is None:
-        cls, metadata = _BY_CODE.get(code, RaftmqError), {**metadata, "reason": reason}
+        cls = _BY_CODE.get(code, RaftmqError)
+        metadata = {**metadata, "reason": reason}
     if cls.code == "INVALID_ARGUMENT":
         message = message.removeprefix(f"{field}: ")  # which `RaftmqError.__str__` puts before it
     retry_after_ms = max(retry_after.ToMilliseconds(), 0)
@@ -256,7 +257,9 @@ def _detail(error: RaftmqError) -> types_pb2.ErrorDetail:
 
 def _details(data: bytes) -> tuple[error_details_pb2.ErrorInfo, error_details_pb2.RetryInfo, types_pb2.ErrorDetail]:
     """Parse the ErrorInfo, RetryInfo and ErrorDetail of a gRPC status. Each is empty if it is absent or unreadable."""
-    info, retry, detail = error_details_pb2.ErrorInfo(), error_details_pb2.RetryInfo(), types_pb2.ErrorDetail()
+    info = error_details_pb2.ErrorInfo()
+    retry = error_details_pb2.RetryInfo()
+    detail = types_pb2.ErrorDetail()
     try:
         for packed in status_pb2.Status.FromString(data).details:
             for wanted in (info, retry, detail):

@@ -27,7 +27,8 @@ class RegexParser(ABC, Generic[T]):
     """
 
     def __init__(self, text: str, characters: frozenset[str]) -> None:
-        self._text, self._at = text, 0
+        self._text = text
+        self._at = 0
         self._every = characters
         self._depth = 0
 

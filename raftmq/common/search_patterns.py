@@ -65,7 +65,8 @@ class SearchPattern:
 
     def search(self, name: str) -> bool:
         """Return whether the pattern matches any part of `name`."""
-        rows, state = self._rows, 0
+        rows = self._rows
+        state = 0
         for byte in name.encode(errors="replace"):
             if (row := rows[state]) is None:
                 break
@@ -109,12 +110,14 @@ class _Compiler(TopicPattern):
             return super()._extension()
         if self._is_in_lookaround:
             raise ValueError("a lookahead or lookbehind must not contain another one")
-        self._at, self._is_in_lookaround = found.end(), True
+        self._at = found.end()
+        self._is_in_lookaround = True
         inner = self._group()
         self._is_in_lookaround = False
 
         def build(after: int) -> int:
-            state, end = self._state(skips=(after,)), self._state()
+            state = self._state(skips=(after,))
+            end = self._state()
             self._lookarounds[state] = _Lookaround(inner(end), end, bool(found[1]), found[2] == "!")
             return state
 
@@ -183,7 +186,8 @@ class _Compiler(TopicPattern):
         """
         left = set()
         for state, states in conditions:
-            look, reached = self._lookarounds[state], self._reached(states, position, ends)
+            look = self._lookarounds[state]
+            reached = self._reached(states, position, ends)
             reading = frozenset(one for one in reached if self._reads[one][0])
             if look.end not in reached and reading and not ends:
                 left.add((state, reading))

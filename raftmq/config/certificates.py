@@ -65,7 +65,8 @@ class CertificateDirectory:
 
         A client that was locked out by dropping its CA is not among them. Raises CertificateError.
         """
-        trusted, found = read(self.tls.ca), []
+        trusted = read(self.tls.ca)
+        found = []
         of_nodes = [self.tls.files(node.id).certificate for node in self.config.nodes]
         for file in dict.fromkeys([*of_nodes, *sorted(self.tls.ca.parent.glob("*.pem")), *self.indexed()]):
             certificate = _certificate_in(file)
@@ -87,7 +88,8 @@ class CertificateDirectory:
 
     def renew(self, authority: Authority, days: int) -> list[Path]:
         """Replace all certificates of `issued`, add the missing ones, and return the files that were written."""
-        issued, written = self.issued(authority), []
+        issued = self.issued(authority)
+        written = []
         for node in self.config.nodes:
             present = _certificate_in(self.tls.files(node.id).certificate)
             if present is None or present.issuer == authority.name:
@@ -106,7 +108,9 @@ class CertificateDirectory:
         return written + self.issue_missing(authority, days)
 
     def _issue_node(self, authority: Authority, node_id: int, days: int) -> list[Path]:
-        node, cluster, files = self.config.node(node_id), self.config.cluster, self.tls.files(node_id)
+        node = self.config.node(node_id)
+        cluster = self.config.cluster
+        files = self.tls.files(node_id)
         named = filter(None, (listener.advertised_host for listener in node.entry.named_listeners.values()))
         reached = (node.entry.host, node.client_address.host, *named, "localhost", "127.0.0.1", "::1")
         names = (node_name(node_id, cluster), any_node_name(cluster), *reached)

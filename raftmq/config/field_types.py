@@ -60,7 +60,8 @@ def _unquoted(value: object, annotation: object) -> object:
 
 def _plain_types(annotation: object) -> set[object]:
     """Return the members of a union, without their constraints."""
-    origin, arguments = get_origin(annotation), get_args(annotation)
+    origin = get_origin(annotation)
+    arguments = get_args(annotation)
     if origin is Annotated:
         return _plain_types(arguments[0])
     return set().union(*map(_plain_types, arguments)) if origin in (Union, UnionType) else {origin or annotation}

@@ -36,7 +36,8 @@ def load(path: Path | str, options: Sequence[str] = ()) -> ClusterConfig:
     The default file may be missing if the overrides list the nodes. Raises ConfigError, whose text names the file, the
     key and what to do.
     """
-    file, overrides = Path(path), read_overrides(os.environ, options, parse_yaml)
+    file = Path(path)
+    overrides = read_overrides(os.environ, options, parse_yaml)
     lists_nodes = any(override.key == (NODES,) or override.node_id is not None for override in overrides)
     if lists_nodes and file == DEFAULT_CONFIG and not file.exists():
         document = apply_overrides({}, overrides, adds_nodes=True)

@@ -146,7 +146,8 @@ def _racks(config: ClusterConfig) -> Iterator[str]:
 
 
 def _defaults(config: ClusterConfig) -> Iterator[str]:
-    replicas, nodes = config.replication_factor, len(config.nodes)
+    replicas = config.replication_factor
+    nodes = len(config.nodes)
     if replicas == 1 and nodes > 1:
         yield "defaults.replication_factor: each record has only one copy, which is lost if its disk fails"
     elif 1 < replicas == config.min_in_sync_replicas and nodes > 2:
@@ -155,7 +156,9 @@ def _defaults(config: ClusterConfig) -> Iterator[str]:
 
 
 def _times(timeouts: Timeouts) -> Iterator[str]:
-    election, produce, lag = timeouts.election_timeout_ms, timeouts.produce_timeout_ms, timeouts.replica_lag_max_ms
+    election = timeouts.election_timeout_ms
+    produce = timeouts.produce_timeout_ms
+    lag = timeouts.replica_lag_max_ms
     heartbeat = timeouts.heartbeat_interval_ms
     if election > ELECTION_LONG_MS:
         yield (

@@ -79,7 +79,8 @@ nodes:"""
 
 def _nodes(layout: Layout) -> Iterator[list[str]]:
     """Yield the lines of each node. The lines of the first node have comments that explain the keys."""
-    sharing, seen = Counter(layout.hosts), Counter[str]()
+    sharing = Counter(layout.hosts)
+    seen = Counter[str]()
     for number, host in enumerate(layout.hosts, start=1):
         port = layout.first_port + seen[host]
         seen[host] += 1
@@ -92,7 +93,8 @@ def _nodes(layout: Layout) -> Iterator[list[str]]:
             (f"http_port: {port + HTTP_PORTS_FROM}", "the console, the HTTP API, /metrics and health checks"),
             (f"data: {_scalar(data)}", "this node's data directory, relative to this file"),
         ]
-        kafka, rack = f"kafka_port: {port + KAFKA_PORTS_FROM}", f"rack: {'abc'[(number - 1) % 3]}"
+        kafka = f"kafka_port: {port + KAFKA_PORTS_FROM}"
+        rack = f"rack: {'abc'[(number - 1) % 3]}"
         amqp = f"amqp_port: {port + AMQP_PORTS_FROM}"
         sqs = f"sqs_port: {port + SQS_PORTS_FROM}"
         if layout.has_all_ports:

@@ -156,7 +156,8 @@ def conflicting_entries(tokens: Sequence[TokenIssuer]) -> Iterator[str]:
     for (first, earlier), (position, entry) in combinations(enumerate(tokens), 2):
         if earlier.issuer != entry.issuer:
             continue
-        path, other = f"permissions.tokens[{position}]", f"tokens[{first}] has the same issuer"
+        path = f"permissions.tokens[{position}]"
+        other = f"tokens[{first}] has the same issuer"
         if earlier.audience == entry.audience:
             yield f"{path}.audience: {other} and audience, so only one of them could apply"
         if earlier.roles and entry.roles and earlier.roles.grants != entry.roles.grants:

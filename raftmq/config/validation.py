@@ -79,7 +79,8 @@ def line_of(root: yaml.Node | None, key: str) -> int | None:
     """Return the line of a key or, if the key is missing, the line of the section that lacks it."""
     if whole := _child(root, key):  # an unknown key whose name contains dots
         return whole[1].line + 1
-    node, line = root, None
+    node = root
+    line = None
     for step in _steps(key):
         found = _child(node, step)
         if found is None:

@@ -205,7 +205,8 @@ def unready(node: ClusterNodeDescription, process: ServerDescription) -> tuple[s
 def health(snapshot: Snapshot) -> Health:
     cluster = snapshot.cluster
     partitions = snapshot.partitions
-    fatal, lesser = list(_fatal(snapshot)), [finding.text for finding in _lesser(snapshot)]
+    fatal = list(_fatal(snapshot))
+    lesser = [finding.text for finding in _lesser(snapshot)]
     if fatal:
         return Health(Level.UNAVAILABLE, tuple(fatal + lesser))
     if lesser:
@@ -274,7 +275,8 @@ def _has_no_metadata(snapshot: Snapshot, node: int) -> bool:
 
 
 def _lesser(snapshot: Snapshot) -> Iterator[Finding]:
-    cluster, away = snapshot.cluster, snapshot.away
+    cluster = snapshot.cluster
+    away = snapshot.away
     # A node that waits to be added answers no client. Without a controller, the list of members may be outdated.
     members = {node.info.node_id for node in cluster.nodes}
     outside = [node for node in away if node not in members and cluster.controller is not None]
@@ -465,7 +467,8 @@ def _expiring_clients(snapshot: Snapshot) -> Iterator[str]:
 
 def openness(snapshot: Snapshot) -> list[str]:
     """Return a warning if the cluster lacks authentication or ACLs, or an empty list."""
-    cluster, views = snapshot.cluster, snapshot.views
+    cluster = snapshot.cluster
+    views = snapshot.views
     if open_nodes := sorted(node for node, view in views.items() if view.open):
         which = "" if len(open_nodes) == len(cluster.nodes) else f" at {name_nodes(open_nodes)}"
         return [f"unsecured{which}: anyone who can reach the client port has full access"]
@@ -497,7 +500,8 @@ def name_partitions(partitions: Sequence[tuple[TopicDescription, PartitionDescri
 
 
 def _first_few(names: Sequence[str]) -> str:
-    named, more = ", ".join(names[:PARTITIONS_NAMED]), len(names) - PARTITIONS_NAMED
+    named = ", ".join(names[:PARTITIONS_NAMED])
+    more = len(names) - PARTITIONS_NAMED
     return f"{named} and {more} more" if more > 0 else named
 
 

@@ -91,7 +91,8 @@ def cluster_version(wire: cluster_pb2.ClusterVersion) -> ClusterVersion:
     hold = None
     if wire.HasField("hold"):
         rises_in_ms = wire.hold.rises_in.ToMilliseconds() if wire.hold.HasField("rises_in") else None
-        held_by, down = tuple(wire.hold.held_by_node_ids), tuple(wire.hold.away_node_ids)
+        held_by = tuple(wire.hold.held_by_node_ids)
+        down = tuple(wire.hold.away_node_ids)
         hold = VersionHold(wire.hold.version, rises_in_ms, held_by, down)
     return ClusterVersion(wire.version, wire.newest, tuple(wire.behind_node_ids), tuple(wire.unheard_node_ids), hold)
 

@@ -40,7 +40,8 @@ def pack(found: Slice, position: int) -> Iterator[Append]:
 
     Gaps between records do not end a batch, so a compacted topic is copied in batches as large as any other.
     """
-    offsets, records = found.offsets, found.records
+    offsets = found.offsets
+    records = found.records
     sizes = [0, *accumulate(map(len, records))]
     first = bisect_left(offsets, position)
     while position < found.end:
@@ -51,7 +52,8 @@ def pack(found: Slice, position: int) -> Iterator[Append]:
             fitting = max(first + 1, bisect_right(sizes, sizes[first] + BATCH_BYTES) - 1)
             after = min(reachable, fitting, first + BATCH_RECORDS)
             batch = _batch(position, offsets[first:after], records[first:after], found.priority)
-            append, first = Append(position, offsets[after - 1] + 1, batch), after
+            append = Append(position, offsets[after - 1] + 1, batch)
+            first = after
         yield append
         position = append.end_offset
 

@@ -91,7 +91,8 @@ class DefinitionSync:
 
     async def create_virtual_host(self, topic: str, present: Snapshot) -> None:
         """Create the virtual host of a topic, unless the destination has it."""
-        prefix, vhosts = prefix_of(topic), VirtualHosts()
+        prefix = prefix_of(topic)
+        vhosts = VirtualHosts()
         if prefix and all(one.prefix != prefix for one in present.items.get(vhosts.kind, {}).values()):
             for vhost in (await vhosts.export(self._source)).values():
                 if vhost.prefix == prefix:
@@ -103,7 +104,8 @@ class DefinitionSync:
         scope = Scope(selection, source.items)
         findings = _unknown(source, selection) + _omitted(source, scope)
         findings += await self._delayed_messages(source, scope, selection)
-        seen, pending = set[Key](), set[Key]()
+        seen = set[Key]()
+        pending = set[Key]()
         for definition in self._definitions:
             kind = definition.kind
             if kind not in source.items:
@@ -126,7 +128,8 @@ class DefinitionSync:
                 changes += [_Change(one, None, item) for one, item in found.items() if one not in source.items[kind]]
             pending |= {(kind, change.identity) for change in changes}
             findings += await self._change_all(definition, changes, source, selection)
-        self._seen, self._pending = seen, pending
+        self._seen = seen
+        self._pending = pending
         return findings
 
     async def _delayed_messages(self, source: Snapshot, scope: Scope, selection: Selection) -> list[Finding]:
@@ -155,9 +158,11 @@ class DefinitionSync:
 
         def depth(change: _Change) -> int:
             """Return the length of an exchange's chain of alternates, which must be declared before it."""
-            count, item = 0, change.wanted
+            count = 0
+            item = change.wanted
             while kind is Kind.EXCHANGES and item is not None and item.alternate_exchange:
-                count, item = count + 1, source.items[kind].get(item.alternate_exchange)
+                count = count + 1
+                item = source.items[kind].get(item.alternate_exchange)
             return count
 
         async def run(change: _Change) -> Finding | None:
@@ -188,7 +193,8 @@ class DefinitionSync:
                 return "differs from the source's"  # An answer from a node that lags must not cost its bindings.
             await definition.apply(self._destination, wanted, present)
             return "differs from the source's" if present is not None or was_pending else ""
-        was_seen, leads_to_copy = (kind, identity) in self._seen, kind is Kind.BINDINGS and bool(present.binding.topic)
+        was_seen = (kind, identity) in self._seen
+        leads_to_copy = kind is Kind.BINDINGS and bool(present.binding.topic)
         if not (was_seen or (leads_to_copy and present.exchange in source.items.get(Kind.EXCHANGES, ()))):
             is_surplus = _is_surplus(definition, present, selection)
             return "exists only in this cluster: delete it here, or create it in the source" if is_surplus else ""

@@ -65,7 +65,8 @@ class Destination(Connection):
 
         The search goes back in growing steps to get past offsets without records.
         """
-        end, step = bounds.end, 1
+        end = bounds.end
+        step = 1
         with suppress(OffsetOutOfRange):  # retention has just removed the rest
             while end > bounds.start:
                 first = max(bounds.start, end - step)

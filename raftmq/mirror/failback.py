@@ -83,8 +83,10 @@ class Failback:
 
     def __init__(self, new: Source, client: Client, archive: Archive) -> None:
         assert new.cluster is not None, "only a raftmq cluster records its promotions"
-        self._new, self._new_cluster = new, new.cluster
-        self._old, self._old_cluster = RaftmqSource(client), Connection(client)
+        self._new = new
+        self._new_cluster = new.cluster
+        self._old = RaftmqSource(client)
+        self._old_cluster = Connection(client)
         self._archive = archive
         self._groups: list[SourceGroup] = []
         self._own_bindings: list[exchanges_pb2.BindRequest] = []
@@ -97,7 +99,8 @@ class Failback:
             if (new := copies.get(old.name)) is None:
                 plan.only_old.append(old.name)
                 continue
-            ours, theirs = await _lineage(self._old_cluster, old), await _lineage(self._new_cluster, new)
+            ours = await _lineage(self._old_cluster, old)
+            theirs = await _lineage(self._new_cluster, new)
             if ours.mirror_source == new.identity:
                 plan.finished.append(old.name)
             elif objection := _objection(old, ours, new, theirs):
@@ -130,7 +133,8 @@ class Failback:
     async def finish(self, prepared: Prepared) -> None:
         """Let a mirror copy to the topic. If it needs a full copy, this deletes its records."""
         descent = prepared.descent
-        old, new = descent.old, descent.new
+        old = descent.old
+        new = descent.new
         if prepared.full_copy_reason:
             request = mirrors_pb2.ReplaceTopicRequest(
                 topic=old.name,
@@ -158,7 +162,8 @@ class Failback:
     # -- comparing ---------------------------------------------------------------------------------------------------
 
     async def _prepare(self, descent: Descent) -> Prepared:
-        old, new = descent.old, descent.new
+        old = descent.old
+        new = descent.new
         ours = await self._old.bounds(old, range(old.partitions))
         queues = await self._new.queue_positions(new)
         theirs = await self._new.bounds(new, range(new.partitions))

@@ -144,7 +144,8 @@ class KafkaSource:
             )
             return {key.partition: found.offset for key, found in (await _results(futures)).items()}
 
-        starts, ends = await offsets(kafka_admin.OffsetSpec.earliest()), await offsets(kafka_admin.OffsetSpec.latest())
+        starts = await offsets(kafka_admin.OffsetSpec.earliest())
+        ends = await offsets(kafka_admin.OffsetSpec.latest())
         await self._reader.expect_same_topic(topic)
         return {number: Bounds(starts[number], max(starts[number], ends[number])) for number in partitions}
 
@@ -211,7 +212,9 @@ def read_configs(topic: str, entries: Mapping[str, Any]) -> tuple[dict[str, Valu
         values |= _KEPT_FOREVER
     for name, entry in entries.items():
         is_own = kafka_admin.ConfigSource(entry.source) is kafka_admin.ConfigSource.DYNAMIC_TOPIC_CONFIG
-        value, reason, is_limit = values[name], "", True
+        value = values[name]
+        reason = ""
+        is_limit = True
         if name in _NOT_COPIED or value is None:
             continue
         if (name, value) == (TIMESTAMP_TYPE, LOG_APPEND_TIME):

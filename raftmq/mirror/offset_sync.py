@@ -103,7 +103,8 @@ class OffsetCopier:
         for key, commit in group.commits.items():
             if key not in ends:
                 continue
-            wanted, known = commit._replace(offset=min(commit.offset, ends[key])), present.get(key)
+            wanted = commit._replace(offset=min(commit.offset, ends[key]))
+            known = present.get(key)
             is_in_use = group.has_members or self._previous[group.name].get(key) != commit
             if known is None or wanted.offset > known.offset:
                 changes.forward[key] = wanted

@@ -85,7 +85,8 @@ class PartitionCopier:
             await asyncio.sleep(RETRY_S)
 
     async def _copy(self) -> None:
-        topic, partition = self._topic, self._partition
+        topic = self._topic
+        partition = self._partition
         copied = (await self._destination.bounds(topic.name, topic.topic_id, [partition]))[partition]
         self.position = copied.end
         last = await self._destination.last_record(topic, partition, copied)

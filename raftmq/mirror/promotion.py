@@ -156,7 +156,9 @@ async def wait_for_mirror(
     topics = await describe_topics(destination, names)
     began = since = loop.time()
     silent = list(names)
-    reports, ends, previous = 0, dict[tuple[str, int], int](), None
+    reports = 0
+    ends = dict[tuple[str, int], int]()
+    previous = None
     with suppress(TimeoutError):
         async with asyncio.timeout(timeout_s):
             while True:
@@ -168,12 +170,15 @@ async def wait_for_mirror(
                 partitions = {(topic.topic, one.partition): one for topic in reported for one in topic.partitions}
                 latest = {key: one.source_end_offset for key, one in partitions.items()}
                 if not is_source_live and (latest != ends or any(topic.lag for topic in reported)):
-                    since, reports, ends = loop.time(), 0, latest
+                    since = loop.time()
+                    reports = 0
+                    ends = latest
                 elif all(_age_ms(topic) < waited_ms for topic in reported):
                     since, reports, ends = loop.time(), reports + 1, latest | ends
                     subjects = {(one.kind, one.topic, one.group) for one in findings_of(topics) if not one.is_limit}
                     state = is_compared(topics), subjects
-                    has_settled, previous = state in (previous, (True, set())), state
+                    has_settled = state in (previous, (True, set()))
+                    previous = state
                     has_caught_up = all(one.end_offset >= ends[key] for key, one in partitions.items())
                     if reports >= REPORTS and has_settled and has_caught_up:
                         return Confirmation(topics, True, [])

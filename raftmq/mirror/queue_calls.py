@@ -56,5 +56,6 @@ class QueueCalls:
         while listed.next_page:
             more = await self._pages_from(listed.next_page)
             listed.pages.extend(more.pages)
-            listed.next_page, listed.unread_offset = more.next_page, more.unread_offset
+            listed.next_page = more.next_page
+            listed.unread_offset = more.unread_offset
         return listed

@@ -131,9 +131,11 @@ class QueueCopier:
     async def _copy_pages(self, token: bytes, source: _Listing, own: _Listing) -> Differences:
         pages = sorted({*source.numbers, *range(source.last, own.last + 1)})
         self._compared = {page: self._compared[page] for page in pages if page in self._compared}
-        total, end = Differences(), own.wire.end_offset
+        total = Differences()
+        end = own.wire.end_offset
         for previous, page in zip([-1, *pages], pages, strict=False):
-            theirs, ours = source.get(page) or _UNREAD, own.get(page)
+            theirs = source.get(page) or _UNREAD
+            ours = own.get(page)
             if (previous + 1) << SHIFT > end:  # none of these records is copied yet
                 finished = (page - previous) * WIDTH - theirs.unfinished
                 total = total.plus(Differences(finished, dead_letters=theirs.dead_letters))
@@ -152,8 +154,10 @@ class QueueCopier:
 
     async def _copy_page(self, token: bytes, page: int, end: int) -> Differences:
         """Copy a page and the run of finished offsets before it. The copied records end at the offset `end`."""
-        offset, after = page << SHIFT, (page + 1) << SHIFT
-        total, digests = Differences(), set[tuple[bytes, bytes]]()
+        offset = page << SHIFT
+        after = (page + 1) << SHIFT
+        total = Differences()
+        digests = set[tuple[bytes, bytes]]()
         self._compared.pop(page, None)
         while offset < after:
             read = await self.source.read(offset)

@@ -181,13 +181,15 @@ def _position(counts: queue_pb2.QueueCounts, end: int) -> QueuePosition:
 
 def _slices(topic: SourceTopic, partition: int, fetched: broker_pb2.FetchResponse, offset: int) -> Iterator[Slice]:
     """Decode the records of a fetch response from `offset` on, in chunks, because decompressed batches may be large."""
-    found, size = Slice(offset), 0
+    found = Slice(offset)
+    size = 0
     for stored in fetched.batches:
         if stored.header.flags & FLAG_CONTROL:
             continue
         if size >= BATCH_BYTES:
             yield found
-            found, size = Slice(found.end), 0
+            found = Slice(found.end)
+            size = 0
         try:
             if crc32c(stored.records) != stored.header.crc32c:
                 raise CorruptBatch("the batch's checksum does not match")

@@ -82,7 +82,8 @@ async def unmatched_records(
     """
     ours = old.records(partition, offsets.start, offsets.stop)
     theirs = new.records(partition, offsets.start, min(offsets.stop, shared_end))
-    at, other = -1, types_pb2.Record()
+    at = -1
+    other = types_pb2.Record()
     async with aclosing(ours), aclosing(theirs):
         async for offset, record in ours:
             while at < offset:

@@ -223,7 +223,8 @@ class Mirror:
         if topic.name in self.topics and self.topics[topic.name].topic.topic_id != topic.topic_id:
             self._stop(topic.name)  # an operator has deleted the copy, so it starts over
         mirrored = self.topics.setdefault(topic.name, MirroredTopic(source, topic))
-        mirrored.source, mirrored.topic = source, topic
+        mirrored.source = source
+        mirrored.topic = topic
 
         def start(number: int) -> asyncio.Task[None]:
             work = self._copy(topic.name, mirrored.copiers[number])

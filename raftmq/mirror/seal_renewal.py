@@ -59,12 +59,14 @@ class SealRenewer:
 
 def _sealed(found: Slice) -> Iterator[dict[int, types_pb2.Record]]:
     """Yield the records that have seals by their index, as many at a time as fit into a request."""
-    records, size = dict[int, types_pb2.Record](), 0
+    records = dict[int, types_pb2.Record]()
+    size = 0
     for index, encoded in enumerate(found.records):
         if b"seal" in encoded and seal_names(record := parse_record(encoded)):
             if records and size + len(encoded) > BATCH_BYTES:
                 yield records
-                records, size = {}, 0
+                records = {}
+                size = 0
             records[index] = record
             size += len(encoded)
     if records:

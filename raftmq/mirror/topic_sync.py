@@ -56,7 +56,8 @@ class TopicSync:
 
     async def copy_settings(self, mirrored: MirroredTopic, present: Mapping[str, QueueSettings]) -> None:
         """Copy a topic's settings and queue groups. `present` has the queue groups of the copy."""
-        name, wanted = mirrored.topic.name, mirrored.source.queue_groups
+        name = mirrored.topic.name
+        wanted = mirrored.source.queue_groups
         mirrored.findings, findings = None, list(mirrored.source.findings)
         try:
             await self._destination.alter(mirrored.topic, mirrored.source)
@@ -64,9 +65,11 @@ class TopicSync:
             return  # the next pass sees the change
         except (InvalidArgument, PreconditionFailed) as error:
             if len(mirrored.topic.partitions) < mirrored.source.partitions:
-                kind, what = Kind.TOPICS, "new partitions"
+                kind = Kind.TOPICS
+                what = "new partitions"
             else:
-                kind, what = Kind.SETTINGS, "settings"
+                kind = Kind.SETTINGS
+                what = "settings"
             findings.append(Finding(kind, f"the {what} of topic {name} cannot be copied: {error.message}", name))
         if _lacks_moved_keys(mirrored.source, mirrored.topic):
             text = (
@@ -163,7 +166,9 @@ class TopicSync:
         """Copy the finished messages and dead letters of a topic's queue groups. The result leaves out the partitions
         and groups of which only the position can be copied.
         """
-        topic, before, copiers = mirrored.topic, mirrored.queue_copiers, dict[tuple[int, str], QueueCopier]()
+        topic = mirrored.topic
+        before = mirrored.queue_copiers
+        copiers = dict[tuple[int, str], QueueCopier]()
         for key in product(range(len(mirrored.copiers)), sorted(mirrored.queue_groups)):
             if source := self._source.queue(mirrored.source, *key):
                 copy = QueueCalls(self._destination, topic.name, topic.topic_id, *key)
@@ -187,7 +192,8 @@ class TopicSync:
         A source keeps unacknowledged queue messages outside its log. The copy has them only in its log, so it is not
         trimmed past the first of them.
         """
-        copier, topic = mirrored.copiers[number], mirrored.topic
+        copier = mirrored.copiers[number]
+        topic = mirrored.topic
         copier.source_end = bounds.end
         known = {group: offset for group, offset in positions.items() if group in mirrored.queue_groups}
         comparison = to_wire(findings) if number == 0 else None

@@ -37,7 +37,9 @@ class SegmentDamaged(StorageError):
 
     def __init__(self, message: str, generation: Generation, number: int, next_index: LogIndex) -> None:
         super().__init__(message)
-        self.generation, self.number, self.next_index = generation, number, next_index
+        self.generation = generation
+        self.number = number
+        self.next_index = next_index
 
 
 class StorageRepaired(StorageError):

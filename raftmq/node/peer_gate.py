@@ -99,7 +99,8 @@ class PeerGate:
         peer's disk is registered in it or was removed from it.
         """
         sender = getattr(request, "from")  # a keyword in Python
-        image, disk = self._controller.image, ReplicaId(NodeId(sender.node), StoreId(sender.store))
+        image = self._controller.image
+        disk = ReplicaId(NodeId(sender.node), StoreId(sender.store))
         if request.HasField("at") and request.seed_digest == self._first_start.formation.seed_digest:
             self._peers.addresses.report(
                 NodeId(sender.node), request.at.peer_host, request.at.peer_port, self._peers.list_unreached()

@@ -73,9 +73,11 @@ def register_services(
 
     The dispatcher has to exist first, because many services call other methods through it.
     """
-    authenticator, authorizer = dispatcher.authenticator, dispatcher.authorizer
+    authenticator = dispatcher.authenticator
+    authorizer = dispatcher.authorizer
     publishing = PublishMethod(view, dispatcher, routed)
-    groups, queue_groups = GroupService(view, coordinator), QueueGroupMethods(view)
+    groups = GroupService(view, coordinator)
+    queue_groups = QueueGroupMethods(view)
     entries: list[MethodHandler | StreamHandler] = [
         *BrokerService(view, facts, clock, dispatcher).entries(),
         *AdminService(view, dispatcher).entries(),

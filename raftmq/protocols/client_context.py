@@ -137,7 +137,9 @@ class ClientContext:
         Administrative calls are still audited under the client's name, if there is a client.
         """
         elevated = copy(self)
-        elevated.caller, elevated.has_quota, elevated._grant = NODE, False, grant
+        elevated.caller = NODE
+        elevated.has_quota = False
+        elevated._grant = grant
         if self.caller.name:
             elevated._elevated_from = self.caller
         return elevated
@@ -228,7 +230,9 @@ class ClientContext:
         Otherwise ``done`` is called once with the acknowledgement or the error, which is never retried. That can happen
         before this returns or in the middle of a Raft round, so ``done`` must only record the result.
         """
-        method, calls, records = rpc_methods.PRODUCE, self.calls, append.records
+        method = rpc_methods.PRODUCE
+        calls = self.calls
+        records = append.records
         assert self._grant is None or method in self._grant.methods, f"the grant does not cover {method}"
         is_metered = self.is_metered
         if is_metered and not calls.quotas.allows(self.quota_principal, method):

@@ -36,7 +36,8 @@ class ClientListener:
 
 def client_listeners(config: NodeConfig, security: Security) -> list[ClientListener]:
     """Return the node's own ports, followed by its named listeners. Raises CertificateError."""
-    tls, entry = config.cluster.tls, config.entry
+    tls = config.cluster.tls
+    entry = config.entry
     profile = ListenerProfile(
         user_name_from=None if tls is None else tls.user_name_from,
         keepalive_ms=config.cluster.timeouts.client_keepalive_ms,
@@ -55,7 +56,9 @@ def client_listeners(config: NodeConfig, security: Security) -> list[ClientListe
 
 
 def _named(config: NodeConfig, own: ClientListener, name: str, entry: ListenerEntry) -> ClientListener:
-    cluster, files, required = config.cluster, config.tls_files, entry.client_certificates
+    cluster = config.cluster
+    files = config.tls_files
+    required = entry.client_certificates
     security: ListenerSecurity = PLAIN_TEXT
     if files is not None and entry.tls is False:
         _log.warning("listener without TLS", listener=name, passwords=entry.allow_plain_text_passwords)

@@ -10,9 +10,14 @@ from html import escape
 from raftmq.common.frozen_dataclass import frozen
 from raftmq.testing.statistics import Point
 
-WIDTH, PANEL_HEIGHT = 860, 240
-LEFT, RIGHT, TOP, BOTTOM = 80, 20, 44, 40
-TITLE_HEIGHT, SUBTITLE_HEIGHT = 40, 15
+WIDTH = 860
+PANEL_HEIGHT = 240
+LEFT = 80
+RIGHT = 20
+TOP = 44
+BOTTOM = 40
+TITLE_HEIGHT = 40
+SUBTITLE_HEIGHT = 15
 SUBTITLE_COLUMNS = 120
 TICKS = 5
 COLOURS = ("#0072b2", "#d55e00", "#009e73", "#cc79a7", "#e69f00", "#56b4e9")
@@ -68,7 +73,8 @@ def ceiling(value: float) -> float:
 def _panel(panel: Panel) -> Iterator[str]:
     last = max(at for line in panel.lines for at, _ in line.points) or 1.0
     top = ceiling(max(value for line in panel.lines for _, value in line.points))
-    right, bottom = WIDTH - RIGHT, PANEL_HEIGHT - BOTTOM
+    right = WIDTH - RIGHT
+    bottom = PANEL_HEIGHT - BOTTOM
 
     def x(at: float) -> float:
         return LEFT + (right - LEFT) * at / last

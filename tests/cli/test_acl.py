@@ -14,7 +14,10 @@ from tests.support.messages import says
 
 pytestmark = pytest.mark.extended
 
-OK, FAILED, USAGE, REFUSED = 0, 1, 2, 4
+OK = 0
+FAILED = 1
+USAGE = 2
+REFUSED = 4
 
 
 @pytest.fixture

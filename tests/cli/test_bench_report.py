@@ -46,7 +46,8 @@ def rendered(found: Result) -> str:
 
 
 def test_benchmark_throughput_and_latency_are_reported_as_ratios_to_the_machines_baseline() -> None:
-    figure, latency = result().figures[0], result().latencies[0]
+    figure = result().figures[0]
+    latency = result().latencies[0]
     assert (figure.ratio, latency.ratio) == (0.5, 2.0)
     assert figure.against == "0.50 of bare calls (3,000 records/s)"
     assert latency.against == "2.00 of echo (2 ms)"

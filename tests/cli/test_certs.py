@@ -49,7 +49,8 @@ def test_certs_renew_replaces_only_certificates_issued_by_its_ca() -> None:
     changed = {name: text for name, text in contents().items() if text != before[name]}
     assert changed.keys() == {*CLIENTS, *NODES, "certs/node-1.key", "certs/node-2.key"}
     for name in (*CLIENTS, *NODES):
-        old, new = parse(before[name], name), parse(changed[name], name)
+        old = parse(before[name], name)
+        new = parse(changed[name], name)
         assert (new.subject, new.names) == (old.subject, old.names)
 
 

@@ -72,7 +72,8 @@ def test_cluster_yml_in_the_deployment_guide_passes_config_check(tmp_path: Path)
     (hosts,) = (dedent(block) for block in re.findall(r"^ *cluster: .*?(?=\n *```|\n---)", page, re.DOTALL | re.M))
     assert found(tmp_path, hosts) == []
     layout = Layout("production", ["10.0.1.11", "10.0.2.12", "10.0.3.13"], data="/var/lib/raftmq", tls=True)
-    shown, written = parse(hosts), parse(render(layout))
+    shown = parse(hosts)
+    written = parse(render(layout))
     assert (shown.nodes, shown.console) == (written.nodes, written.console), "what 'raftmq init' makes"
 
 

@@ -79,10 +79,8 @@ def test_demo_verification_fails_if_records_with_the_same_key_are_out_of_order()
 
 
 def test_demo_verification_fails_if_records_with_the_same_key_are_in_two_partitions() -> None:
-    sent, read = (
-        [*SENT[:3], SentRecord(3, b"N1", b"d3", 1, 2)],
-        [READ[0], *READ[2:], READ[1]._replace(partition=1, offset=2)],
-    )
+    sent = [*SENT[:3], SentRecord(3, b"N1", b"d3", 1, 2)]
+    read = [READ[0], *READ[2:], READ[1]._replace(partition=1, offset=2)]
     assert failed(sent, read)["each key in row order"] == "1: key N1 is in several partitions"
 
 

@@ -14,7 +14,9 @@ from tests.support.messages import says
 
 pytestmark = pytest.mark.extended
 
-OK, USAGE, REFUSED = 0, 2, 4
+OK = 0
+USAGE = 2
+REFUSED = 4
 
 
 async def test_exchange_is_declared_bound_traced_published_to_and_deleted(

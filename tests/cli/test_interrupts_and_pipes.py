@@ -28,7 +28,9 @@ from tests.support.client.cluster import Cluster, Fault
 
 pytestmark = pytest.mark.extended
 
-OK, FAILED, INTERRUPTED = 0, 1, 130
+OK = 0
+FAILED = 1
+INTERRUPTED = 130
 REFUSED = Fault(refuse=NotEnoughReplicas("1 of 2"))
 
 

@@ -12,7 +12,9 @@ from raftmq.cli.input import line_splitter
 from raftmq.cli.input.line_splitter import LINE_BYTES_MAX, Lines, ReadOptions, RowError, check_utf8, encoding_of
 from tests.support.messages import message
 
-PLAIN, TEXT, EXACT = ReadOptions(), ReadOptions(is_text=True), ReadOptions(exact=True)
+PLAIN = ReadOptions()
+TEXT = ReadOptions(is_text=True)
+EXACT = ReadOptions(exact=True)
 CITIES = ["Köln", "上海", "", "Dublin"]
 
 

@@ -22,7 +22,9 @@ from tests.support.messages import message
 
 pytestmark = pytest.mark.extended
 
-N1, N2, N3 = NodeId(1), NodeId(2), NodeId(3)
+N1 = NodeId(1)
+N2 = NodeId(2)
+N3 = NodeId(3)
 
 
 @pytest.fixture

@@ -249,9 +249,12 @@ async def push(count: int, respond: Callable[[float, bytes], Result]) -> tuple[l
         for one in left:
             await pusher._deliver(one)
 
-    clock, loop, times = LoopClock(), asyncio.get_running_loop(), list[float]()
+    clock = LoopClock()
+    loop = asyncio.get_running_loop()
+    times = list[float]()
     messages = [message(value=b"%d" % number, delivery="", retry=AsyncMock()) for number in range(count)]
-    pusher, left = Pusher(Mock(), "t", "g", Mock(post=post), Mock(current=list), "a/b"), iter(messages)
+    pusher = Pusher(Mock(), "t", "g", Mock(post=post), Mock(current=list), "a/b")
+    left = iter(messages)
     with clock.hurried():
         began = loop.time()
         await asyncio.gather(*(work() for _ in range(8)))

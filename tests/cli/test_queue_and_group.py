@@ -24,7 +24,10 @@ from tests.support.messages import says
 
 pytestmark = pytest.mark.extended
 
-OK, FAILED, USAGE, REFUSED = 0, 1, 2, 4
+OK = 0
+FAILED = 1
+USAGE = 2
+REFUSED = 4
 TIMEOUT_MS = "60000"
 KEPT_S = 30
 """So long the partitions of an --instance wait for it."""
@@ -394,7 +397,8 @@ async def test_static_member_rejoins_its_partitions_without_a_rebalance(command:
                 list(told),
             )
             down_s = time.monotonic() - began
-    given, kept = ("jobs", 1), ("jobs", 0)
+    given = ("jobs", 1)
+    kept = ("jobs", 0)
     expected = ([(1, 0), (1, 1)], {"": (kept,), "till-1": (given,)}, [(1, 2), (1, 3)], [[kept, given], [given]])
     assert found == expected or down_s >= KEPT_S
 

@@ -15,7 +15,9 @@ from raftmq.client.queue import QueueMessage
 class Message:
     """A fake of a leased message."""
 
-    key, value, headers = None, b"", ()
+    key = None
+    value = b""
+    headers = ()
     is_done = is_released = False
 
     async def ack(self, *, processed_key: bytes) -> bool:
@@ -31,7 +33,8 @@ async def test_cancelled_cli_queue_worker_waits_for_its_handler_subprocess_and_a
     tmp_path: Path, status: int
 ) -> None:
     """If the same Ctrl-C has ended the command, the message is released without counting a failure."""
-    message, end = Message(), tmp_path / "end"
+    message = Message()
+    end = tmp_path / "end"
     command = ["sh", "-c", f"until [ -e '{end}' ]; do sleep 0.01; done; exit {status}"]
     piping = asyncio.create_task(CommandPipe(command, "billing").to_its_end(cast(QueueMessage, message)))
     await asyncio.sleep(0)  # it waits for the command

@@ -12,7 +12,8 @@ from tests.support.messages import says
 
 pytestmark = pytest.mark.extended
 
-OK, USAGE = 0, 2
+OK = 0
+USAGE = 2
 
 
 def quotas(cluster: Cluster) -> dict[str, Quota]:

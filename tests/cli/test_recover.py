@@ -12,7 +12,8 @@ from tests.support.messages import says
 
 pytestmark = pytest.mark.extended
 
-OK, REFUSED = 0, 4
+OK = 0
+REFUSED = 4
 GROUP = {"leader_node_id": 1, "lost_node_ids": [2, 3], "high_watermark": 90, "log_end_offset": 100}
 PLAN = {
     "plan_id": "c0ffee",

@@ -14,7 +14,9 @@ from tests.support.messages import says
 
 pytestmark = pytest.mark.integration
 
-OK, REFUSED, UNAVAILABLE = 0, 4, 3
+OK = 0
+REFUSED = 4
+UNAVAILABLE = 3
 TIMEOUT_MS = "60000"
 
 

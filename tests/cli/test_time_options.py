@@ -86,7 +86,8 @@ async def test_relative_cli_time_options_are_resolved_against_the_cluster_clock_
     client_command: Command, cluster: Cluster
 ) -> None:
     """If the sender's clock is an hour behind, a message for half an hour from now must not come at once."""
-    hour_ms, timeout_ms = 3_600_000, 60_000
+    hour_ms = 3_600_000
+    timeout_ms = 60_000
     cluster.set_time(1_700_000_000_000 + hour_ms)
     (partition,) = cluster.create("orders")
     now_ms = cluster.time_ms

@@ -13,7 +13,9 @@ from tests.support.client.cluster import Cluster
 
 pytestmark = pytest.mark.extended
 
-OK, USAGE, REFUSED = 0, 2, 4
+OK = 0
+USAGE = 2
+REFUSED = 4
 
 
 async def test_hung_transaction_can_be_listed_described_and_aborted(client_command: Command, cluster: Cluster) -> None:

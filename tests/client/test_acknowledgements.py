@@ -290,7 +290,8 @@ async def test_queue_worker_stops_auto_renewing_a_message_whose_lease_was_extend
     clock: LoopClock,
 ) -> None:
     """The message also frees its prefetch slot when that lease expires."""
-    router, asked = SlowRouter(leased(7, lease_ms=3_000), leased(8, lease_ms=600_000)), list[Any]()
+    router = SlowRouter(leased(7, lease_ms=3_000), leased(8, lease_ms=600_000))
+    asked = list[Any]()
     router.way_back_s, others = 0, router.to_partition
 
     async def to_partition(topic: str, partition: int, method: Any, request: Any, **_: object) -> Any:

@@ -62,7 +62,9 @@ def test_sys_exit_in_on_assigned_reaches_the_calling_thread(thread: LoopThread, 
 
 def test_cancelling_a_blocking_rebalance_callback_waits_until_the_callback_returns(thread: LoopThread) -> None:
     """Otherwise the callback could be called again while the first call is still running."""
-    began, may_end, ended = threading.Event(), threading.Event(), []
+    began = threading.Event()
+    may_end = threading.Event()
+    ended = []
 
     def slow(_partitions: Sequence[Partition]) -> None:
         began.set()

@@ -57,7 +57,8 @@ def test_cluster_status_lists_a_broken_link_in_both_directions_and_still_shows_t
 
 def test_cluster_status_shows_no_leader_if_it_died_or_stepped_down_despite_one_nodes_stale_view() -> None:
     """Two of three nodes died and the last one stepped down, but a fourth node does not know that yet."""
-    left, believer = view(1, None, 0, cut=[2, 3], leader=None), view(4, 1, 7, cut=[2, 3], leader=2, index=3)
+    left = view(1, None, 0, cut=[2, 3], leader=None)
+    believer = view(4, 1, 7, cut=[2, 3], leader=2, index=3)
     survey = Survey({1: left, 4: believer}, {2: "", 3: ""})
     assert survey.cluster.controller is None
     assert survey.cluster.topics[0].partitions[0].leader is None, "node 2 is dead, and nobody hears it"
@@ -71,7 +72,8 @@ def test_cluster_status_shows_the_controller_if_other_nodes_reach_it_but_the_cli
 
 
 def test_cluster_status_merged_from_all_nodes_uses_the_newest_metadata_if_there_is_no_controller() -> None:
-    old, new = view(1, None, index=3), view(2, None, index=8)
+    old = view(1, None, index=3)
+    new = view(2, None, index=8)
     assert joined({1: old, 2: new}).nodes[1].software_version == "0.2"
     empty = ClusterDescription("c", "local", (), None, 0, (), view=NodeView(4, "0.4"))
     assert len(joined({1: old, 4: empty}).nodes) == 3

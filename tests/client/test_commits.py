@@ -71,7 +71,8 @@ async def test_offset_commit_queued_before_a_rejoin_is_sent_with_the_old_member_
     commits = Commits(calls, cast(Membership, itself), 60_000)
     first, second = (asyncio.create_task(commits.commit({KEY: offset})) for offset in (7, 8))
     await calls.is_asked.wait()
-    itself.member_id, itself.epoch = "after", 2
+    itself.member_id = "after"
+    itself.epoch = 2
     answered.set()
     await asyncio.gather(first, second)
     assert [(call.member_id, call.member_epoch) for call in calls.asked] == [("before", 1)] * 2

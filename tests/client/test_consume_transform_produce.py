@@ -178,7 +178,8 @@ async def test_transaction_acks_queue_messages_at_commit(cluster: Cluster, clien
 async def test_message_acked_in_an_aborted_transaction_is_retried(cluster: Cluster, client: Client) -> None:
     """The message's block or the worker reports the failure, and nothing is acknowledged."""
     cluster.create("bills")
-    queue, done = Queue(2), asyncio.Event()
+    queue = Queue(2)
+    done = asyncio.Event()
 
     async def bill(message: QueueMessage) -> None:
         if message.offset:

@@ -26,7 +26,9 @@ class SilentPartition(Partition):
 
 
 async def test_handler_is_cancelled_when_its_lease_must_have_ended_and_the_worker_stops(clock: LoopClock) -> None:
-    partition, stop, events = SilentPartition(1), asyncio.Event(), []
+    partition = SilentPartition(1)
+    stop = asyncio.Event()
+    events = []
 
     async def handle(_: QueueMessage) -> None:
         partition.is_silent = True

@@ -16,7 +16,8 @@ pytestmark = pytest.mark.usefixtures("records")
 
 
 async def test_expelled_member_stops_reading_and_rejoins_immediately() -> None:
-    coordinator, told = Coordinator(), PartitionListener()
+    coordinator = Coordinator()
+    told = PartitionListener()
     async with consumer(coordinator, told) as member:
         await anext(member)
         await member.commit()
@@ -35,7 +36,8 @@ async def test_expelled_member_stops_reading_and_rejoins_immediately() -> None:
 
 
 async def test_member_rejoins_when_an_auto_commit_reveals_its_expulsion() -> None:
-    coordinator, told = Coordinator(), PartitionListener()
+    coordinator = Coordinator()
+    told = PartitionListener()
     async with consumer(coordinator, told, commit="after") as member:
         await anext(member)
         coordinator.expel_all()
@@ -47,7 +49,8 @@ async def test_member_rejoins_when_an_auto_commit_reveals_its_expulsion() -> Non
 
 async def test_fenced_static_member_does_not_rejoin() -> None:
     """Commits do not carry the instance id, so only a heartbeat reveals that another member has it now."""
-    coordinator, told = Coordinator(), PartitionListener()
+    coordinator = Coordinator()
+    told = PartitionListener()
     coordinator.is_fenced = True
     async with consumer(coordinator, told, instance_id="till-1") as member:
         await anext(member)
@@ -61,7 +64,8 @@ async def test_fenced_static_member_does_not_rejoin() -> None:
 
 async def test_member_does_not_rejoin_if_a_heartbeat_confirms_its_membership() -> None:
     """The commit was rejected by a coordinator with outdated state."""
-    coordinator, told = Coordinator(), PartitionListener()
+    coordinator = Coordinator()
+    told = PartitionListener()
     coordinator.is_forgiving = True
     async with consumer(coordinator, told) as member:
         await anext(member)
@@ -75,7 +79,8 @@ async def test_member_does_not_rejoin_if_a_heartbeat_confirms_its_membership() -
 
 async def test_on_assigned_is_not_called_if_the_group_session_timed_out_during_offset_fetch() -> None:
     """The process may have been suspended, for example, and the partition may now belong to another member."""
-    coordinator, told = Coordinator(), PartitionListener()
+    coordinator = Coordinator()
+    told = PartitionListener()
     fetched: list[int] = []
     member = consumer(coordinator, told)
 
@@ -95,7 +100,8 @@ async def test_on_assigned_is_not_called_if_the_group_session_timed_out_during_o
 
 
 async def test_group_consumer_keeps_its_partitions_after_a_rejection_meant_for_another_member_id() -> None:
-    coordinator, told = Coordinator(), PartitionListener()
+    coordinator = Coordinator()
+    told = PartitionListener()
     async with consumer(coordinator, told) as member:
         await anext(member)
         member._membership.refused("somebody else")

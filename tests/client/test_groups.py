@@ -29,7 +29,8 @@ def calls(monkeypatch: pytest.MonkeyPatch) -> Any:
 
 async def test_relative_offset_reset_is_not_retried_after_a_lost_response(calls: Any) -> None:
     """A repeated shift would skip or redeliver records."""
-    outside, done = Groups(cast(Router, None)), groups_pb2.ResetOffsetsResponse()
+    outside = Groups(cast(Router, None))
+    done = groups_pb2.ResetOffsetsResponse()
     asked = calls(NoLeader("an election"), LOST, done).asked
     with pytest.raises(Unavailable):
         await outside.reset("billing", "orders", shift=10)

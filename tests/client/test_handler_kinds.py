@@ -85,7 +85,8 @@ class FailureRecordingPartition(Partition):
 
 async def work(worker: QueueWorker, handle: Callable[[QueueMessage], object], messages: int = 1) -> None:
     """Run the worker until `messages` messages are settled."""
-    stop, count = asyncio.Event(), 0
+    stop = asyncio.Event()
+    count = 0
 
     def forget(*deliveries: Any) -> None:
         nonlocal count
@@ -95,7 +96,8 @@ async def work(worker: QueueWorker, handle: Callable[[QueueMessage], object], me
             stop.set()
 
     async with worker:
-        settled, worker._leases.forget = worker._leases.forget, forget
+        settled = worker._leases.forget
+        worker._leases.forget = forget
         await worker.run(handle, stop=stop)
 
 
@@ -116,7 +118,8 @@ async def test_worker_runs_every_kind_of_callable_as_a_handler(kind: str, done: 
 @pytest.mark.parametrize("kind", [kind for kind in KINDS if kind != "returns a task"])
 def test_blocking_worker_runs_every_kind_of_callable_as_a_handler(kind: str, done: list[int]) -> None:
     """The worker must not acknowledge messages without running an async handler."""
-    thread, partition = LoopThread(), FailureRecordingPartition(3)
+    thread = LoopThread()
+    partition = FailureRecordingPartition(3)
     with BlockingWorker(thread, partition.worker()) as worker:
 
         def close_at_end() -> None:
@@ -133,7 +136,8 @@ def test_blocking_worker_runs_every_kind_of_callable_as_a_handler(kind: str, don
 
 
 async def test_sync_handler_does_not_block_the_event_loop() -> None:
-    begun, may_end = asyncio.Event(), threading.Event()
+    begun = asyncio.Event()
+    may_end = threading.Event()
     loop = asyncio.get_running_loop()
 
     def handle(_: QueueMessage) -> None:
@@ -203,7 +207,8 @@ async def test_queue_message_is_retried_as_a_failure_if_its_handler_awaits_a_can
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     """Otherwise the message would be redelivered immediately and endlessly, with no error reported."""
-    partition, prices = FailureRecordingPartition(1), asyncio.get_running_loop().create_future()
+    partition = FailureRecordingPartition(1)
+    prices = asyncio.get_running_loop().create_future()
     prices.cancel()
 
     async def handle(_: QueueMessage) -> None:
@@ -271,7 +276,8 @@ def test_sys_exit_in_a_blocking_handler_releases_the_message_and_propagates(is_a
     async def leave_later(message: object) -> None:
         leave(message)
 
-    thread, partition = LoopThread(), FailureRecordingPartition(1)
+    thread = LoopThread()
+    partition = FailureRecordingPartition(1)
     with pytest.raises(SystemExit) as caught, BlockingWorker(thread, partition.worker()) as worker:
         worker.run(leave_later if is_async else leave)
     thread.stop()

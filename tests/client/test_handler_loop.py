@@ -29,7 +29,8 @@ class PiggybackPartition(Partition):
         acks = list(getattr(request, "acks", ()))
         self.calls.append(f"{type(request).__name__.removesuffix('Request')} {len(acks)}")
         if acks and self.failure is not None:
-            failure, self.failure = self.failure, None
+            failure = self.failure
+            self.failure = None
             raise failure
         answer = await super().to_partition(topic, partition, method, request, **more)
         if acks and not self._is_earlier:
@@ -40,7 +41,8 @@ class PiggybackPartition(Partition):
 
 async def handled(partition: Partition, most: int, concurrency: int, prefetch: int | None = None) -> list[int]:
     """Run a handler until it has seen `most` messages, and return their offsets."""
-    got, stop = [], asyncio.Event()
+    got = []
+    stop = asyncio.Event()
 
     async def handle(message: QueueMessage) -> None:
         got.append(message.offset)
@@ -87,7 +89,9 @@ class SlowToSettle(Partition):
 
 
 async def test_queue_worker_handles_the_next_message_without_waiting_for_the_previous_ack() -> None:
-    partition, got, stop = SlowToSettle(3), [], asyncio.Event()
+    partition = SlowToSettle(3)
+    got = []
+    stop = asyncio.Event()
 
     async def handle(message: QueueMessage) -> None:
         got.append(message.offset)
@@ -107,7 +111,8 @@ async def test_queue_worker_handles_the_next_message_without_waiting_for_the_pre
 
 
 async def test_rejected_ack_is_logged_without_failing_the_worker(caplog: pytest.LogCaptureFixture) -> None:
-    partition, stop = Partition(1), asyncio.Event()
+    partition = Partition(1)
+    stop = asyncio.Event()
 
     async def to_partition(topic: str, _: int, method: Any, request: Any, **more: object) -> Any:
         if isinstance(request, queue_pb2.AckRequest):
@@ -125,7 +130,8 @@ async def test_rejected_ack_is_logged_without_failing_the_worker(caplog: pytest.
 
 
 async def test_cancelling_the_worker_releases_unfinished_messages() -> None:
-    partition, begun = PiggybackPartition(3), asyncio.Event()
+    partition = PiggybackPartition(3)
+    begun = asyncio.Event()
 
     async def handle(_: QueueMessage) -> None:
         begun.set()
@@ -198,7 +204,9 @@ async def test_queue_worker_with_a_large_prefetch_refills_half_of_it_at_a_time_w
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(acknowledgements, "POLL_WAIT_S", 3_600)
-    partition, overlapped, stop = HighLatencyPartition(3_000), [], asyncio.Event()
+    partition = HighLatencyPartition(3_000)
+    overlapped = []
+    stop = asyncio.Event()
 
     async def handle(message: QueueMessage) -> None:
         overlapped.append(partition.polls_in_flight)
@@ -214,7 +222,9 @@ async def test_queue_worker_with_a_large_prefetch_refills_half_of_it_at_a_time_w
 
 
 async def test_queue_worker_sends_acks_without_waiting_for_a_pending_long_poll() -> None:
-    partition, stop, respond = PiggybackPartition(300), asyncio.Event(), asyncio.Event()
+    partition = PiggybackPartition(300)
+    stop = asyncio.Event()
+    respond = asyncio.Event()
 
     async def to_partition(topic: str, _: int, method: Any, request: Any, **more: object) -> Any:
         if isinstance(request, queue_pb2.ReceiveRequest) and not partition.ready:

@@ -59,7 +59,8 @@ async def test_committing_explicit_offsets_does_not_move_the_read_position() -> 
 async def test_committing_a_record_commits_the_offset_after_it() -> None:
     ledger = RecordingCoordinator()
     async with consumer(ledger, PartitionListener()) as member:
-        first, second = await anext(member), await anext(member)
+        first = await anext(member)
+        second = await anext(member)
         await member.commit(first)
         for wrong in (second.offset, [second]):
             with pytest.raises(InvalidArgument, match=message("next-offset-to-read")) as caught:
@@ -70,7 +71,8 @@ async def test_committing_a_record_commits_the_offset_after_it() -> None:
 
 async def test_group_consumer_iteration_raises_if_its_on_assigned_callback_is_cancelled() -> None:
     """If another task cancels the callback, no partition is started, so the reader would otherwise hang."""
-    member, loading = consumer(RecordingCoordinator(), PartitionListener()), asyncio.get_running_loop().create_future()
+    member = consumer(RecordingCoordinator(), PartitionListener())
+    loading = asyncio.get_running_loop().create_future()
     loading.cancel()
 
     async def load(_partitions: object) -> None:
@@ -172,7 +174,8 @@ class TwoRecordFetcher(Fetcher):
     """A fetcher that returns two records per batch."""
 
     def take(self) -> ConsumedBatch:
-        one, other = super().take(), super().take()
+        one = super().take()
+        other = super().take()
         return replace(other, records=one.records + other.records)
 
 

@@ -54,7 +54,8 @@ class Owner:
 
 
 async def test_group_member_ignores_an_assignment_received_after_its_session_timeout_and_rejoins() -> None:
-    coordinator, owner = Coordinator(), Owner()
+    coordinator = Coordinator()
+    owner = Owner()
     membership = Membership(coordinator, MemberSettings(("orders",), 0, SESSION_MS, 60_000), owner)
     membership.start()
     try:
@@ -87,7 +88,9 @@ class StallingCoordinator(CoordinatorCalls):
 async def test_static_group_member_heartbeats_with_its_old_epoch_instead_of_rejoining_after_a_timeout() -> None:
     """A needless rejoin leaves a stale member that holds partitions, or displaces the member's successor."""
     for is_fenced in (False, True):
-        clock, coordinator, owner = LoopClock(), StallingCoordinator(is_fenced), Owner()
+        clock = LoopClock()
+        coordinator = StallingCoordinator(is_fenced)
+        owner = Owner()
         ended: asyncio.Future[RaftmqError] = asyncio.get_running_loop().create_future()
         owner._fail = ended.set_result  # type: ignore[method-assign, assignment]
         settings = MemberSettings(("orders",), 0, 3_600_000, 60_000, instance_id="till-1")

@@ -9,7 +9,8 @@ from raftmq.client._queue.prefetch import IDLE_S, PREFETCH_MAX, Demand
 
 def demand_after_work(work_s: float, messages: int = 50) -> Demand:
     """Return the demand after `messages` messages that took `work_s` seconds each."""
-    demand, now = Demand(None), 0.0
+    demand = Demand(None)
+    now = 0.0
     for _ in range(messages):
         demand.ask(now)
         demand.give(now)

@@ -387,7 +387,8 @@ async def test_grpc_produce_stream_aborted_as_unauthenticated_fails_requests_wit
         is_ended = error.code() is grpc.StatusCode.UNAUTHENTICATED
         return errors.Unauthenticated("the session has ended") if is_ended else errors.Unavailable("the stream broke")
 
-    server, handlers = grpc.aio.server(), {"ProduceStream": grpc.stream_stream_rpc_method_handler(end_soon)}
+    server = grpc.aio.server()
+    handlers = {"ProduceStream": grpc.stream_stream_rpc_method_handler(end_soon)}
     server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler("raftmq.v1.Broker", handlers),))
     channel = NodeChannel(Address("127.0.0.1", server.add_insecure_port("127.0.0.1:0")))
     await server.start()
@@ -407,7 +408,8 @@ class SlowReader(StuckCall):
 
     def __init__(self, read_s: float, *, accepts_more: bool = True) -> None:
         self.messages: list[broker_pb2.ProduceStreamRequest] = []
-        self._read_s, self._accepts_more = read_s, accepts_more
+        self._read_s = read_s
+        self._accepts_more = accepts_more
         self._buffer: asyncio.Queue[broker_pb2.ProduceStreamRequest] = asyncio.Queue()
 
     async def write(self, message: broker_pb2.ProduceStreamRequest) -> None:
@@ -426,7 +428,8 @@ class SlowReader(StuckCall):
 
 async def longest_wait_s(node: SlowReader, partitions: list[int], size: int = 1) -> float:
     """Send a request to each of `partitions`, 100 per second of virtual time, and return the longest latency."""
-    stream, loop = ProduceStream(lambda: cast("Call", node), never), asyncio.get_running_loop()
+    stream = ProduceStream(lambda: cast("Call", node), never)
+    loop = asyncio.get_running_loop()
 
     async def timed(partition: int) -> float:
         began = loop.time()
@@ -475,7 +478,8 @@ async def test_stuck_partition_delays_another_by_at_most_one_wait_for_requests_t
 
 @pytest.mark.parametrize(("size", "timeout_ms"), [(JOINED_BYTES_MAX, 60_000), (1, 60)])
 async def test_large_or_urgent_request_ends_the_wait_for_requests_to_join(size: int, timeout_ms: int) -> None:
-    stream, loop = ProduceStream(lambda: cast("Call", SlowReader(0)), never), asyncio.get_running_loop()
+    stream = ProduceStream(lambda: cast("Call", SlowReader(0)), never)
+    loop = asyncio.get_running_loop()
     with LoopClock().virtual():
         await begin(stream, 0)
         stuck = []

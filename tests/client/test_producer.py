@@ -619,7 +619,8 @@ async def test_cancelling_one_send_future_still_stores_every_record_of_its_batch
 ) -> None:
     (partition,) = cluster.create("t")
     async with client.producer("t") as producer:
-        given_up, other = producer.send_nowait(b"a"), producer.send_nowait(b"b")
+        given_up = producer.send_nowait(b"a")
+        other = producer.send_nowait(b"b")
         given_up.cancel()
         assert (await other).offset == 1
     assert partition.values() == [b"a", b"b"]

@@ -15,13 +15,15 @@ from raftmq.errors import DeadlineExceeded, PreconditionFailed, Unavailable, Unk
 from raftmq.v1 import groups_pb2
 from tests.client.fake_group import HOUR_MS, KEY, Coordinator, PartitionListener, consumer
 
-BOTH, ONE = [0, 1], [0]
+BOTH = [0, 1]
+ONE = [0]
 
 pytestmark = [pytest.mark.extended, pytest.mark.usefixtures("records")]
 
 
 async def test_no_record_is_delivered_before_on_assigned_returns() -> None:
-    is_told, may_begin = asyncio.Event(), asyncio.Event()
+    is_told = asyncio.Event()
+    may_begin = asyncio.Event()
     member = consumer(Coordinator(), PartitionListener())
 
     async def load(partitions: Sequence[Partition]) -> None:
@@ -192,10 +194,13 @@ class RevokingCoordinator(Coordinator):
 
 async def test_on_revoked_is_called_once_even_if_the_commit_is_retried(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(group_consumer, "RETRY_S", 0)
-    coordinator, told = RevokingCoordinator(), PartitionListener()
+    coordinator = RevokingCoordinator()
+    told = PartitionListener()
     member = consumer(coordinator, PartitionListener(), commit="after")
     member._settings = replace(member._settings, on_revoked=told, commit_interval_ms=HOUR_MS)
-    commit, is_committed, failures = member._commits.commit, asyncio.Event(), [DeadlineExceeded("no answer")] * 2
+    commit = member._commits.commit
+    is_committed = asyncio.Event()
+    failures = [DeadlineExceeded("no answer")] * 2
 
     async def failing(offsets: Any) -> Any:
         if coordinator.is_over.is_set():

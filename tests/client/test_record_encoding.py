@@ -60,7 +60,8 @@ HEADERS = st.lists(st.tuples(st.text(min_size=1, max_size=9), VALUES), max_size=
 def test_record_with_headers_encodes_like_protobuf(
     value: bytes | None, key: bytes | None, headers: list[tuple[str, bytes]], stamp: int | None
 ) -> None:
-    record, clock = NewRecord(value, key, headers, stamp), ClusterClock()
+    record = NewRecord(value, key, headers, stamp)
+    clock = ClusterClock()
     assert encode(record, clock).data == plain_records([to_record(record, clock)]).payload
 
 

@@ -65,7 +65,8 @@ async def test_record_processed_for_longer_than_the_group_session_timeout_is_not
 async def test_group_consumer_that_rejoins_while_processing_a_record_continues_with_the_next_one(
     clock: LoopClock,
 ) -> None:
-    coordinator, came = NonMemberCommitCoordinator(), asyncio.Event()
+    coordinator = NonMemberCommitCoordinator()
+    came = asyncio.Event()
     member = member_of(coordinator)
     member._settings = replace(member._settings, on_assigned=lambda _: came.set())
     async with member:
@@ -85,7 +86,8 @@ async def test_on_assigned_callback_is_skipped_if_a_group_member_is_expelled_aga
                 self.expel_all()
             return await super().once(method, request, timeout_ms=timeout_ms)
 
-    coordinator, assignments = ExpelsTwice(), []
+    coordinator = ExpelsTwice()
+    assignments = []
     member = member_of(coordinator)
     member._settings = replace(member._settings, on_assigned=lambda _: assignments.append(member.assignment))
     async with member:

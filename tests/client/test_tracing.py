@@ -58,8 +58,10 @@ async def test_trace_and_baggage_propagate_from_producer_to_consumer(
                 await producer.send(b"b")
     [invoice] = await read(client, "invoices")
 
-    send, receive = spans.one("send orders"), spans.one("receive orders")
-    process, answer = spans.one("process orders"), spans.one("send invoices")
+    send = spans.one("send orders")
+    receive = spans.one("receive orders")
+    process = spans.one("process orders")
+    answer = spans.one("send invoices")
     assert [span.parent.span_id for span in (send, process, answer)] == [
         span.get_span_context().span_id for span in (checkout, send, process)
     ]
@@ -203,7 +205,8 @@ class Queue(Partition):
 
 @pytest.mark.parametrize("is_async", [True, False])
 async def test_a_handler_runs_within_the_trace_of_its_message(spans: Spans, is_async: bool) -> None:
-    stop, seen = asyncio.Event(), []
+    stop = asyncio.Event()
+    seen = []
     loop = asyncio.get_running_loop()
 
     def plain(message: QueueMessage) -> None:

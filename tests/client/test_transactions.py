@@ -18,7 +18,8 @@ pytestmark = pytest.mark.extended
 
 
 async def test_transactional_records_become_visible_at_commit(cluster: Cluster, client: Client) -> None:
-    bills, mails = cluster.create("bills", partitions=1), cluster.create("mails", partitions=1)
+    bills = cluster.create("bills", partitions=1)
+    mails = cluster.create("mails", partitions=1)
     for number in range(3):
         async with client.transaction("billing") as transaction:
             receipt = await transaction.send("bills", b"%d" % number, key=b"k")
@@ -132,7 +133,8 @@ async def test_transaction_requests_are_retried_without_duplicates(
 
 async def test_rejected_record_aborts_the_whole_transaction(cluster: Cluster, client: Client) -> None:
     """This includes records that were already stored, and those that the application sends afterwards."""
-    bills, mails = cluster.create("bills")[0], cluster.create("mails")[0]
+    bills = cluster.create("bills")[0]
+    mails = cluster.create("mails")[0]
     cluster.script("Produce", None, Fault(refuse=errors.CorruptBatch("of all things")))
 
     async def work() -> None:

@@ -46,13 +46,15 @@ def test_random_queue_policy_regexes_match_the_same_names_as_python_re_search():
     rng = Random(1)
     for _ in range(600):
         text = expression(rng, 4)
-        pattern, reference = SearchPattern(text), re.compile(text)
+        pattern = SearchPattern(text)
+        reference = re.compile(text)
         for name in ("".join(rng.choices("abc-", k=rng.randrange(6))) for _ in range(25)):
             assert pattern.search(name) == bool(reference.search(name)), (text, name)
 
 
 def test_random_policy_regex_compiles_within_the_size_limit_or_raises_value_error():
-    rng, compiled = Random(2), 0
+    rng = Random(2)
+    compiled = 0
     for _ in range(2_000):
         try:
             pattern = SearchPattern("".join(rng.choices("ab()[]{}?!<=^$*+|\\.,1-é:", k=rng.randrange(9))))

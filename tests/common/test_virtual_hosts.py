@@ -33,7 +33,8 @@ def test_random_amqp_names_always_map_to_broker_names_inside_their_own_virtual_h
         return "".join(rng.choices(["a", "~", "/", ".", "_", "é", "*", "live", "__raftmq"], k=rng.choice([1, 3, 120])))
 
     for _ in range(2_000):
-        vhost, name = rng.choice([DEFAULT_VHOST, VirtualHost(text())]), text()
+        vhost = rng.choice([DEFAULT_VHOST, VirtualHost(text())])
+        name = text()
         key = vhost.broker_name(name)
         assert re.fullmatch(r"([\w.-]+~)?[\w.-]+", key, re.ASCII)
         assert len(key) <= NAME_MAX

@@ -78,6 +78,7 @@ def test_config_host_lookup_rejects_the_node_id_of_an_extra_broker_process() -> 
 def test_node_certificate_is_valid_for_all_broker_processes_of_its_host_and_no_other_node(tmp_path: Path) -> None:
     files = closed(hosts("id: 1, host: a", "id: 2, host: b"), tmp_path).node(2).tls_files
     assert files is not None
-    tls, names = NodeTls(files, 2, "c", is_host=lambda node: node in (1, 2, 5001)), (node_name(1, "c"),)
+    tls = NodeTls(files, 2, "c", is_host=lambda node: node in (1, 2, 5001))
+    names = (node_name(1, "c"),)
     for problem in (tls.caller_problem, tls.answerer_problem):
         assert [node for node in (1, 2, 1001, 1002, 2001, 5001) if not problem(names, node)] == [1, 1001, 2001]

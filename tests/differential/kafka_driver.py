@@ -35,7 +35,8 @@ RETRIED = {
 }
 OTHER_DEFAULTS = ("retention.ms", "max.message.bytes")
 """A documented difference: the defaults of these configs."""
-TOPIC_RESOURCE, SET_FOR_TOPIC = 2, 1
+TOPIC_RESOURCE = 2
+SET_FOR_TOPIC = 1
 UNKNOWN_ID = UUID(int=2**40)
 
 
@@ -192,7 +193,8 @@ class Driver:
 
     async def produce(self, producer: str, partition: int, codec: str, fault: str | None, records: list[Record]) -> Any:
         """Send a batch. The `fault` "repeat" sends the last batch again instead, and "gap" skips a sequence number."""
-        sender, transactional = await self._producer(producer), producer == "transactional"
+        sender = await self._producer(producer)
+        transactional = producer == "transactional"
         if transactional and not self._kip_890 and (error := await self._add_to_transaction(partition)):
             return error
         if transactional or partition not in sender.last_batches:
@@ -251,7 +253,8 @@ class Driver:
     async def list_offsets(self, partition: int, timestamp: int, committed: bool) -> Any:
         if timestamp == MAX_TIMESTAMP:  # a documented difference: Kafka considers deleted and uncommitted records too
             has_deleted = (await self.list_offsets(partition, EARLIEST, committed))[0] != 0
-            timestamp, committed = LATEST if has_deleted else timestamp, committed and not self._in_transaction
+            timestamp = LATEST if has_deleted else timestamp
+            committed = committed and not self._in_transaction
         topics = [{"name": self._data, "partitions": [{"partition_index": partition, "timestamp": timestamp}]}]
         response = await self._call(ApiKey.LIST_OFFSETS, replica_id=-1, isolation_level=int(committed), topics=topics)
         (found,) = response.topics[0].partitions
@@ -285,7 +288,8 @@ class Driver:
         )
         if not found.error_code:
             self._producers["transactional"] = Producer(found.producer_id, found.producer_epoch)
-            self._kip_890, self._in_transaction = kip_890, False
+            self._kip_890 = kip_890
+            self._in_transaction = False
         return error_of(found)
 
     async def end_transaction(self, commit: bool) -> Any:
@@ -359,7 +363,8 @@ class Driver:
         instance = "instance" if static else None
         if not (static and self._member.get("group_instance_id") and self._protocol_type == protocol_type):
             await self.leave_group()
-        before, self._protocol_type = self._member.get("generation_id"), protocol_type
+        before = self._member.get("generation_id")
+        self._protocol_type = protocol_type
         subscription = struct.pack(">hih", 0, 1, len(self._data)) + self._data.encode() + struct.pack(">i", 4)
         request = {
             "group_id": self._name,
@@ -386,7 +391,8 @@ class Driver:
         return error_of(await self._call(ApiKey.HEARTBEAT, group_id=self._name, **member))
 
     async def leave_group(self) -> Any:
-        member, self._member = self._member, {}
+        member = self._member
+        self._member = {}
         return error_of(await self._call(ApiKey.LEAVE_GROUP, group_id=self._name, members=[member])) if member else None
 
     async def describe_group(self) -> Any:

@@ -17,7 +17,9 @@ STEPS = 40
 EPOCH_MS = 1_700_000_000_000
 """The timestamps of records begin here."""
 YEAR_MS = 365 * 86_400_000
-LATEST, EARLIEST, MAX_TIMESTAMP = -1, -2, -3
+LATEST = -1
+EARLIEST = -2
+MAX_TIMESTAMP = -3
 SET, DELETE, APPEND, SUBTRACT = range(4)
 
 DATA_CONFIGS: list[dict[str, str]] = [
@@ -116,8 +118,10 @@ def _record(rng: Random) -> Record:
 
 
 def _produce(rng: Random) -> Step:
-    producer, partition = rng.choice(["plain", "idempotent", "transactional"]), _partition(rng)
-    codec, fault = rng.choice(list(CODECS)), rng.choices([None, "repeat", "gap"], [10, 1, 1])[0]
+    producer = rng.choice(["plain", "idempotent", "transactional"])
+    partition = _partition(rng)
+    codec = rng.choice(list(CODECS))
+    fault = rng.choices([None, "repeat", "gap"], [10, 1, 1])[0]
     records = [_record(rng) for _ in range(rng.choice([1, 1, 2, 5]))]
     if partition == 2:  # it may not exist, and the error of a request that is invalid in several ways may differ
         records = [record._replace(key=record.key or b"") for record in records]
@@ -222,7 +226,10 @@ _MAKERS: dict[Callable[[Random], Step], float] = {
 
 # -- share groups ------------------------------------------------------------------------------------------------------
 
-ACCEPT, RELEASE, REJECT, RENEW = 1, 2, 3, 4
+ACCEPT = 1
+RELEASE = 2
+REJECT = 3
+RENEW = 4
 
 
 def share_sequence(seed: int) -> list[Step]:

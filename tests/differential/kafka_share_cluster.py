@@ -18,8 +18,12 @@ from tests.support.kafka.batches import batch_of as records_of
 from tests.support.kafka.connection import connect
 from tests.support.kafka.share import ShareMember, partitions_of
 
-TOPIC, DEAD_LETTERS, GROUP = "orders", "dlq.orders", "billing"
-ACCEPT, RELEASE, REJECT = 1, 2, 3
+TOPIC = "orders"
+DEAD_LETTERS = "dlq.orders"
+GROUP = "billing"
+ACCEPT = 1
+RELEASE = 2
+REJECT = 3
 CRASHING = 2
 """The only replica of partition 1 is on this node."""
 CONFIGS = {
@@ -52,7 +56,8 @@ async def observe_share_group(addresses: Mapping[int, str], cluster: Any) -> dic
     """Return what the members and a reader of the dead letters see. `cluster` can kill and start its nodes."""
     nodes = {number: Node(address) for number, address in addresses.items()}
     await _prepare(nodes)
-    members, seen = list[ShareMember](), dict[str, Any]()
+    members = list[ShareMember]()
+    seen = dict[str, Any]()
     for count in range(1, 8):
         members.append(ShareMember(nodes[1], GROUP, TOPIC, new_member_id()))
         seen[f"{count} members"] = await _spread(nodes, members)

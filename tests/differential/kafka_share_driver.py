@@ -78,7 +78,8 @@ class ShareDriver(Driver):
         while len(assigned) < len(PARTITIONS):
             response = await self._heartbeat(subscribed_topic_names=[self._data])
             assert not response.error_code, response
-            self._member_epoch, self._has_group = response.member_epoch, True
+            self._member_epoch = response.member_epoch
+            self._has_group = True
             for topic in response.assignment.topic_partitions if response.assignment else ():
                 assigned.update(topic.partitions)
             await asyncio.sleep(POLL_S)

@@ -29,7 +29,8 @@ class DelayGenerator:
     def __init__(self, seed: int, prefix: str, delay_ms: int) -> None:
         rng = self._rng = Random(seed)
         self.queues = *self._changing, self._witness = [f"{prefix}-{name}" for name in ("a", "b@host", "witness")]
-        self._exchange, self._kind = f"{prefix}-later", rng.choice(("direct", "topic", "fanout"))
+        self._exchange = f"{prefix}-later"
+        self._kind = rng.choice(("direct", "topic", "fanout"))
         self._delay_ms = delay_ms
         kinds = ({}, {"auto_delete": True}, {"arguments": {"x-queue-type": "quorum"}})
         self._declarations = {

@@ -62,7 +62,8 @@ class Generator:
         self.confirms = rng.random() < 0.6
         self.queues = self._a, self._b, self._dead = [f"{prefix}-{name}" for name in ("a", "b@host", "dead")]
         self._exchanges = {f"{prefix}-x{n}": rng.choice(("direct", "topic", "fanout", "headers")) for n in range(2)}
-        self._dead_exchange, self._missing = f"{prefix}-dlx", f"{prefix}-missing"
+        self._dead_exchange = f"{prefix}-dlx"
+        self._missing = f"{prefix}-missing"
         self._declarations: dict[str, Queue.Declare] = {}
         for name in self.queues:
             self._declarations[name] = self._queue_declaration(name)
@@ -146,7 +147,9 @@ class Generator:
     def _note(self, operation: Operation, view: View) -> None:
         method = operation.method if isinstance(operation, Call) else None
         if isinstance(operation, Reopen) or isinstance(view.reply, tuple):
-            self._consumers, self._uncommitted, self._prefetch = {}, None, 0
+            self._consumers = {}
+            self._uncommitted = None
+            self._prefetch = 0
         elif isinstance(method, Basic.Qos):
             self._prefetch = method.prefetch_count
         elif isinstance(method, Basic.Consume):
@@ -171,7 +174,8 @@ class Generator:
         return self._arguments(queue).get("x-queue-type") == "quorum"
 
     def _queue_declaration(self, name: str) -> Queue.Declare:
-        rng, arguments = self._rng, dict[str, Any]()
+        rng = self._rng
+        arguments = dict[str, Any]()
         kind = rng.choices(("durable", "quorum", "transient", "exclusive", "auto_delete"), (10, 3, 3, 2, 2))[0]
         if kind == "quorum" and name == self._dead and self._is_quorum(self._a):
             kind = "durable"  # Documented: a dead letter does not keep the delivery count of a quorum queue.
@@ -387,7 +391,8 @@ class Generator:
         if self._is_quorum(queue) and self._prefetch != 1:
             return Call(Basic.Qos(prefetch_count=1))
         self._numbers += 1
-        tag, no_ack = f"consumer-{self._numbers}", not self._is_quorum(queue) and self._chance(0.2)
+        tag = f"consumer-{self._numbers}"
+        no_ack = not self._is_quorum(queue) and self._chance(0.2)
         self._queue_of[tag] = queue
         if no_ack:
             self._no_ack.add(tag)
@@ -425,7 +430,8 @@ class Generator:
             if method is Basic.Ack
             else {"requeue": self._chance(0.5) and self._may_requeue(self._queue_of[handle[0]])}
         )
-        settled, is_multiple = ours[: ours.index(handle) + 1], self._chance(0.4)
+        settled = ours[: ours.index(handle) + 1]
+        is_multiple = self._chance(0.4)
         is_unambiguous = settled == theirs[: len(settled)] and len({source for source, _ in settled}) == 1
         if is_multiple and method is not Basic.Reject and is_unambiguous and not self._has_cycle():
             flags["multiple"] = True
@@ -448,7 +454,8 @@ class Generator:
     def _mistake(self) -> Operation | None:
         """Return an operation that usually closes the channel or the connection."""
         rng = self._rng
-        queue, exchange = rng.choice(self.queues), rng.choice(list(self._exchanges))
+        queue = rng.choice(self.queues)
+        exchange = rng.choice(list(self._exchanges))
         redeclared = dict(iter(self._declarations[queue]))
         change = rng.choice(({"x-max-length": 99}, {"x-message-ttl": 999_999}, {"x-dead-letter-exchange": "other"}))
         flag = rng.choice(("durable", "exclusive", "auto_delete"))

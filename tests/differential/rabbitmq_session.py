@@ -101,7 +101,8 @@ class CountingClient(Client):
     async def counts(self) -> dict[str, tuple[int, int] | None]:
         """Count all queues in one round trip, in which the first channel also receives what is on its way."""
         self.writer.write(b"".join(marshal(Channel.Open(), number) for number in self._closed) + self._request)
-        self._closed, self._counts = [], {}
+        self._closed = []
+        self._counts = {}
         await self.expect(Channel.FlowOk)
         while len(self._counts) < len(self._queues):
             await self.expect(_Counted)
@@ -110,7 +111,8 @@ class CountingClient(Client):
     async def nacked(self, count: int) -> list[int]:
         """Wait for the confirms of the last `count` messages, in any order. Return the positions of the nacked ones."""
         first = self.published - count + 1
-        waiting, nacked = set(range(first, first + count)), []
+        waiting = set(range(first, first + count))
+        nacked = []
         while waiting:
             confirm = (await self.expect(_Confirm)).frame
             last = confirm.delivery_tag
@@ -244,9 +246,11 @@ class Session:
             if isinstance(event, _Counted):
                 continue
             if not isinstance(event, Message):
-                source, shown = event.consumer_tag, _shown(event)
+                source = event.consumer_tag
+                shown = _shown(event)
             elif isinstance(event.method, Basic.Return):
-                source, shown = "returned", _shown_message(event)
+                source = "returned"
+                shown = _shown_message(event)
             else:
                 source = event.method.consumer_tag
                 shown = self._delivered(source, event)

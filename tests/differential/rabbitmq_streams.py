@@ -72,7 +72,8 @@ class StreamGenerator(_Generator):
         yield Call(Queue.Bind(queue=self._stream, exchange=self._exchange))
 
     def operations(self, reference: Session, other: Session) -> Iterator[Operation]:
-        rng, tags = self._rng, list[str]()
+        rng = self._rng
+        tags = list[str]()
         for _ in range(6):
             yield from map(Call, self._doubtful())
         for _ in range(STEPS):
@@ -94,7 +95,9 @@ class StreamGenerator(_Generator):
         raise AssertionError("a consumer does not reach the end of the stream")
 
     def _doubtful(self) -> list[Any]:
-        rng, stream, spare = self._rng, self._stream, self._spare
+        rng = self._rng
+        stream = self._stream
+        spare = self._spare
         flags = rng.choice(({"durable": False}, {"exclusive": True}, {"auto_delete": True}, *[{}] * 9))
         limits = rng.choice(({"x-max-age": "1h"}, {"x-max-length-bytes": 10**9}, {"x-queue-type": "quorum"}))
         invalid = rng.choice(({"x-stream-offset": "1 day"}, {"x-stream-offset": "0s"}, {"x-priority": 1}))
@@ -113,7 +116,8 @@ class StreamGenerator(_Generator):
         ))  # fmt: skip
 
     def _publish(self, region: str | None) -> Publish:
-        rng, self._published = self._rng, self._published + 1
+        rng = self._rng
+        self._published = self._published + 1
         properties: dict[str, Any] = rng.choice((
             {}, {"delivery_mode": 2, "message_id": "m", "correlation_id": "c"}, {"expiration": "1", "priority": 3},
             {"content_type": "text/plain", "headers": {"tenant": "a", "attempt": 2}},
@@ -166,7 +170,8 @@ class HashGenerator(_Generator):
             yield Call(Queue.Declare(queue=name, durable=True, auto_delete=self._rng.random() < 0.5))
 
     def operations(self, reference: Session, other: Session) -> Iterator[Operation]:
-        rng, exchange = self._rng, self._exchange
+        rng = self._rng
+        exchange = self._exchange
         invalid = rng.choice(({"hash-property": "type"}, {"hash-header": "tenant", "hash-property": "message_id"}))
         for arguments in (invalid, self._arguments, self._arguments):
             yield Call(Exchange.Declare(exchange=exchange, exchange_type="x-consistent-hash", arguments=arguments))

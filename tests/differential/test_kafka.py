@@ -82,7 +82,8 @@ async def result_of(driver: Driver, step: Step) -> Any:
 
 async def first_difference(seed: int, kafka: str, node: str, *, shares: bool) -> str | None:
     """Run one sequence on both brokers, and describe the first step whose results differ."""
-    name, history = f"s{seed}-{secrets.token_hex(4)}", []
+    name = f"s{seed}-{secrets.token_hex(4)}"
+    history = []
     async with connect(kafka) as to_kafka, connect(node) as to_node:
         drivers = [(ShareDriver if shares else Driver)(connection, name) for connection in (to_kafka, to_node)]
         await asyncio.gather(*(driver.start() for driver in drivers))
@@ -101,7 +102,8 @@ async def first_difference(seed: int, kafka: str, node: str, *, shares: bool) ->
 
 @pytest.mark.parametrize("shares", [False, True], ids=["consumer groups", "share groups"])
 async def test_random_request_sequences_give_the_same_results_as_kafka(kafka: str, node: str, shares: bool) -> None:
-    seeds, differences = iter(SEEDS), []
+    seeds = iter(SEEDS)
+    differences = []
 
     async def work() -> None:
         for seed in seeds:

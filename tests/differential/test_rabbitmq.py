@@ -126,7 +126,8 @@ class Comparison:
     async def _settled_views(self) -> tuple[View, View]:
         """Observe both brokers until they agree and nothing is in flight, or until the time is over."""
         (rabbitmq, ours), queues, loop = self._sessions, self._generator.queues, asyncio.get_running_loop()
-        until_s, pause_s = loop.time() + AGREE_S, 0.002
+        until_s = loop.time() + AGREE_S
+        pause_s = 0.002
         before = await self._observe(rabbitmq)
         while True:
             is_idle = await self._has_routed_dead_letters()
@@ -138,7 +139,8 @@ class Comparison:
             is_settled = is_idle and expected == before and not will_expire
             if (is_settled and actual == expected) or actual.reply != expected.reply or loop.time() > until_s:
                 return expected, actual
-            before, pause_s = expected, min(2 * pause_s, 1)
+            before = expected
+            pause_s = min(2 * pause_s, 1)
             await asyncio.sleep(pause_s)
 
     async def _observe(self, session: Session) -> View:

@@ -17,7 +17,9 @@ app = faust.App(
     web_enabled=False,
 )
 topic = partial(app.topic, key_type=str, value_type=str, key_serializer="raw", value_serializer="raw")
-lines, words, counts = topic("lines"), topic("words", internal=True), topic("counts")
+lines = topic("lines")
+words = topic("words", internal=True)
+counts = topic("counts")
 totals = app.Table("totals", default=int)
 
 

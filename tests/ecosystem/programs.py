@@ -73,7 +73,8 @@ class Program:
         after the kill. `has_done` returns whether all numbers below its argument are processed. Once all are, return
         the killed node and the next unused number.
         """
-        fed, is_enough = first, False
+        fed = first
+        is_enough = False
 
         async def feeding() -> None:
             nonlocal fed
@@ -85,7 +86,8 @@ class Program:
         async with asyncio.TaskGroup() as beside:
             beside.create_task(feeding())
             await self.until(lambda: has_done(first + FED))
-            killed, later = await kill(), fed + 2 * FED
+            killed = await kill()
+            later = fed + 2 * FED
             await self.until(lambda: has_done(later))
             is_enough = True
         await self.until(lambda: has_done(fed))

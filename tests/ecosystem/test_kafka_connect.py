@@ -82,7 +82,8 @@ async def test_kafka_connect_copies_a_file_despite_node_and_worker_kills(
     """A node is killed while lines flow, and then the worker. The next worker recovers the connectors and their
     offsets."""
     folder = programs.folder()
-    source, sink = folder / "source", folder / "sink"
+    source = folder / "source"
+    sink = folder / "sink"
 
     def has_written(count: int) -> bool:
         return sink.exists() and set(sink.read_text().splitlines()) >= {f"line {number}" for number in range(count)}

@@ -18,7 +18,8 @@ from tests.integration.clusters import configuration, end
 pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(1_800)]
 
 COUNT = 1_000
-TOPIC, COPY = "orders", "here.orders"
+TOPIC = "orders"
+COPY = "here.orders"
 GROUP = "billing"
 
 

@@ -102,8 +102,12 @@ def _read_state(data: bytes) -> object:
     """Pieces, each with a kind, the length of its key, and that of its value."""
     rows: list[tuple[StateKind, bytes, bytes]] = []
     while len(data) >= 4:
-        kind, key_length, length = data[0], data[1], int.from_bytes(data[2:4], "big")
-        key, value, data = data[4 : 4 + key_length], data[4 + key_length :][:length], data[4 + key_length + length :]
+        kind = data[0]
+        key_length = data[1]
+        length = int.from_bytes(data[2:4], "big")
+        key = data[4 : 4 + key_length]
+        value = data[4 + key_length :][:length]
+        data = data[4 + key_length + length :]
         rows.append((StateKind(kind if kind in list(StateKind) else StateKind.APPLIED), key, value))
     machine = PartitionMachine()
     machine.restore(rows)

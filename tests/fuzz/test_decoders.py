@@ -44,7 +44,8 @@ def mutated(draw: st.DrawFn, name: str) -> bytes:
             case 2:
                 data[at:at] = draw(st.binary(max_size=9))
             case 3:
-                value, size = draw(st.sampled_from(EXTREMES)), draw(st.sampled_from([1, 2, 4, 8]))
+                value = draw(st.sampled_from(EXTREMES))
+                size = draw(st.sampled_from([1, 2, 4, 8]))
                 data[at : at + size] = (value % (1 << 8 * size)).to_bytes(size, "big")
             case 4:
                 data += data[at : at + draw(st.integers(0, 40))]

@@ -33,7 +33,8 @@ def access_rows() -> Iterator[Row]:
     yield change("verifiers twice", "verifiers", verifiers=verifiers)
     yield row(f"{ACCESS}/SetUser", "no verifiers", access_pb2.SetUserRequest(name="u"), "INVALID_ARGUMENT", "verifiers")
     yield change("a password for nobody", "name", "NOT_FOUND", replace=True)
-    alter, method = access_pb2.AlterScramCredentialsRequest, f"{ACCESS}/AlterScramCredentials"
+    alter = access_pb2.AlterScramCredentialsRequest
+    method = f"{ACCESS}/AlterScramCredentials"
     yield row(method, "no name", alter(verifiers=verifiers), "INVALID_ARGUMENT", "name")
     yield row(method, "no change", alter(name="u"), "INVALID_ARGUMENT", "verifiers")
     yield row(method, "verifiers twice", alter(name="u", verifiers=verifiers * 2), "INVALID_ARGUMENT", "verifiers")
@@ -46,7 +47,8 @@ def access_rows() -> Iterator[Row]:
 
 
 def _keys() -> Iterator[Row]:
-    create, delete = access_pb2.CreateAccessKeyRequest, access_pb2.DeleteAccessKeyRequest
+    create = access_pb2.CreateAccessKeyRequest
+    delete = access_pb2.DeleteAccessKeyRequest
     for what, name in {"nobody": "", "everybody": "*", "a mebibyte": "x" * 2**20}.items():
         yield row(f"{ACCESS}/CreateAccessKey", what, create(user=name), "INVALID_ARGUMENT", "user")
     yield row(f"{ACCESS}/CreateAccessKey", "an unsecured cluster", create(user="u"), "PRECONDITION_FAILED", "")

@@ -9,7 +9,8 @@ from tests.hostile.node import bodies
 from tests.hostile.rows import Row, row
 
 BACKUP = "/raftmq.v1.Backup"
-INVALID, UNKNOWN = "INVALID_ARGUMENT", "UNKNOWN_PARTITION"
+INVALID = "INVALID_ARGUMENT"
+UNKNOWN = "UNKNOWN_PARTITION"
 FAR = 2**64 - 1
 
 

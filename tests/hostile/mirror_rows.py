@@ -14,7 +14,8 @@ INVALID = "INVALID_ARGUMENT"
 
 def mirror_rows() -> Iterator[Row]:
     for method in ("AppendMirrored", "ReportSource", "FenceMirror", "DescribeMirror", "PromoteTopic"):
-        name, kind = f"{MIRRORS}/{method}", getattr(mirrors_pb2, f"{method}Request")
+        name = f"{MIRRORS}/{method}"
+        kind = getattr(mirrors_pb2, f"{method}Request")
         yield row(name, "no topic", kind(), INVALID, "topic")
         if "partition" in kind.DESCRIPTOR.fields_by_name:
             yield row(name, "no partition", kind(topic=TOPIC), INVALID, "partition")
@@ -22,12 +23,14 @@ def mirror_rows() -> Iterator[Row]:
                 name, "an ordinary topic", filled(kind, {"topic": TOPIC, "partition": 0}), "MIRROR_FENCED", "topic"
             )
     for method in ("DescribeLineage", "DemoteTopic", "DemotePartition", "ReplaceTopic"):
-        name, kind = f"{MIRRORS}/{method}", getattr(mirrors_pb2, f"{method}Request")
+        name = f"{MIRRORS}/{method}"
+        kind = getattr(mirrors_pb2, f"{method}Request")
         yield row(name, "no topic", kind(), INVALID, "topic")
         if "epoch" in kind.DESCRIPTOR.fields_by_name:
             yield row(name, "no epoch", kind(topic=TOPIC), INVALID, "epoch")
     for method in ("ListQueuePages", "ReadQueueRange", "BeginQueueCopy", "WriteQueueRange"):
-        name, kind = f"{MIRRORS}/{method}", getattr(mirrored_queues_pb2, f"{method}Request")
+        name = f"{MIRRORS}/{method}"
+        kind = getattr(mirrored_queues_pb2, f"{method}Request")
         yield row(name, "no topic", kind(), INVALID, "topic")
         yield row(name, "no partition", kind(topic=TOPIC), INVALID, "partition")
         failure = ("MIRROR_FENCED", "topic") if method.startswith(("Begin", "Write")) else (INVALID, "group")

@@ -62,8 +62,10 @@ def monitoring_rows() -> Iterator[Row]:
 
 
 def _connection_rows() -> Iterator[Row]:
-    listing, closing = "/raftmq.v1.Connections/ListConnections", "/raftmq.v1.Connections/CloseConnection"
-    to_list, to_close = connections_pb2.ListConnectionsRequest, connections_pb2.CloseConnectionRequest
+    listing = "/raftmq.v1.Connections/ListConnections"
+    closing = "/raftmq.v1.Connections/CloseConnection"
+    to_list = connections_pb2.ListConnectionsRequest
+    to_close = connections_pb2.CloseConnectionRequest
     yield row(listing, "an unknown node", to_list(node_id=99), "UNKNOWN_NODE", "node_id")
     yield row(listing, "an unknown protocol", to_list(protocol="mqtt"), "INVALID_ARGUMENT", "protocol")
     yield row(listing, "a million rows", to_list(limit=10**6), "INVALID_ARGUMENT", "limit")
@@ -74,7 +76,8 @@ def _connection_rows() -> Iterator[Row]:
 
 
 def _plan_rows() -> Iterator[Row]:
-    make, apply = "/raftmq.v1.Plans/MakePlan", "/raftmq.v1.Plans/ApplyPlan"
+    make = "/raftmq.v1.Plans/MakePlan"
+    apply = "/raftmq.v1.Plans/ApplyPlan"
     yield row(make, "no change", plans_pb2.MakePlanRequest(), "INVALID_ARGUMENT", "change")
     colour = plans_pb2.MakePlanRequest(alter_topic={"name": TOPIC, "settings": ["colour=red"]})
     yield row(make, "a setting that is none", colour, "INVALID_ARGUMENT", "settings")

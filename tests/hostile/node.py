@@ -45,7 +45,8 @@ FILES: tuple[FileDescriptor, ...] = (
     exchanges_pb2.DESCRIPTOR, groups_pb2.DESCRIPTOR, backup_pb2.DESCRIPTOR, access_pb2.DESCRIPTOR, peer_pb2.DESCRIPTOR,
 )  # fmt: skip
 ONE = NodeId(1)
-TOPIC, CANARY = "orders", "canary"
+TOPIC = "orders"
+CANARY = "canary"
 CANARY_ID = 2
 EXCHANGE, SPARE = "events", "spare"
 """Of patterns, bound to TOPIC by ``a.#``; and of headers, its alternate, bound to nothing."""
@@ -86,7 +87,8 @@ class Node:
     def __init__(self, cluster: LocalCluster) -> None:
         self.cluster = cluster
         entry = cluster.config.nodes[0]
-        self.client_port, self.peer_port = entry.client_port, entry.peer_port
+        self.client_port = entry.client_port
+        self.peer_port = entry.peer_port
         # Any: the stubs ask for serializers, which requests of bytes do without.
         self.clients: Any = grpc.insecure_channel(f"127.0.0.1:{entry.client_port}", options=CHANNEL_OPTIONS)
         self.peers: Any = grpc.insecure_channel(f"127.0.0.1:{entry.peer_port}", options=CHANNEL_OPTIONS)
@@ -143,7 +145,8 @@ class Node:
             else:
                 answers.append(parse(call.result()))
         except grpc.RpcError:
-            code, trailers = call.code(), call.trailing_metadata() or ()
+            code = call.code()
+            trailers = call.trailing_metadata() or ()
             return CallResult(grpc_status.decode(code.name, call.details() or "", trailers), answers)
         refused = [grpc_status.from_message(answer.error) for answer in answers if _refuses(answer)]
         return CallResult(refused[0] if refused else None, answers)

@@ -26,7 +26,9 @@ from tests.hostile.rows import BAD_CLEANUPS, BAD_DEPTHS, Row, filled, row
 from tests.hostile.rule_rows import rule_rows
 from tests.hostile.transaction_rows import transaction_rows
 
-BROKER, ADMIN, CLUSTER = "/raftmq.v1.Broker", "/raftmq.v1.Admin", "/raftmq.v1.Cluster"
+BROKER = "/raftmq.v1.Broker"
+ADMIN = "/raftmq.v1.Admin"
+CLUSTER = "/raftmq.v1.Cluster"
 PEER = "/raftmq.internal.v1.Peer"
 MIB = 2**20
 
@@ -100,7 +102,8 @@ def too_many_parts() -> Iterator[Row]:
 
 
 def _within(tag: int, body: bytes) -> bytes:
-    size, length = len(body), b""
+    size = len(body)
+    length = b""
     while size > 127:
         length += bytes([size & 127 | 128])
         size >>= 7
@@ -407,7 +410,8 @@ def produces() -> Iterator[tuple[str, str, str, broker_pb2.ProduceRequest]]:
     def produce(what: str, reason: str, field: str, **values: Any) -> tuple[str, str, str, broker_pb2.ProduceRequest]:
         return what, reason, field, filled(broker_pb2.ProduceRequest, {"topic": TOPIC, "partition": 0} | values)
 
-    invalid, corrupt = "INVALID_ARGUMENT", "CORRUPT_BATCH"
+    invalid = "INVALID_ARGUMENT"
+    corrupt = "CORRUPT_BATCH"
     yield produce("no topic", invalid, "topic", topic="", batch=batch())
     yield produce("no such partition", "UNKNOWN_PARTITION", "partition", partition=2**32 - 1, batch=batch())
     yield produce("nothing", invalid, "batch")

@@ -180,7 +180,8 @@ async def test_amqp_deliveries_pause_while_the_consumer_does_not_read_from_its_s
 
 def random_frames(rng: Random) -> bytes:
     """Return client methods in random order, with a few bytes corrupted."""
-    names, numbers = ["", "a", "b@", "amq.topic", "amq.rabbitmq.reply-to"], [0, 1, 2, 65_535]
+    names = ["", "a", "b@", "amq.topic", "amq.rabbitmq.reply-to"]
+    numbers = [0, 1, 2, 65_535]
     arguments = [{}, {"x-max-length": 1}, {"x-message-ttl": 0, "x-dead-letter-exchange": ""}, {"x-match": 3}]
     said = [name for name in methods.METHODS if not name.startswith("connection") and not name.endswith("_ok")]
     data = bytearray()

@@ -35,7 +35,8 @@ STREAM_S = 0.1
 TRIES = 3
 """The number of attempts. Background activity changes the state only occasionally, and not in every attempt."""
 OF_NODES = (REGISTER_NODE.name, ALLOCATE_PRODUCER_IDS.name)
-FORWARD, SEND = "/raftmq.internal.v1.Peer/Forward", "/raftmq.internal.v1.Peer/Send"
+FORWARD = "/raftmq.internal.v1.Peer/Forward"
+SEND = "/raftmq.internal.v1.Peer/Send"
 
 _answers: set[tuple[str, str, str]] = set()
 
@@ -148,5 +149,6 @@ def _hello(node: Node) -> bytes:
         cluster_id=node.cluster_id, boot_count=1, to_node=1, channel=peer_pb2.CHANNEL_RAFT, protocol_version=1
     )
     sender = getattr(hello, "from")
-    sender.node, sender.store = 7, 7
+    sender.node = 7
+    sender.store = 7
     return peer_pb2.Frame(hello=hello).SerializeToString()

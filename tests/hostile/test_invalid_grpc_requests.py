@@ -35,7 +35,8 @@ def test_invalid_grpc_requests_are_rejected_with_their_reason_and_change_nothing
     """
     for row in ROWS[:40]:
         node.call(row.method, row.messages)
-    before, state = node.memory_mib(), node.state()
+    before = node.memory_mib()
+    state = node.state()
     wrong = [f"{row}: {fault}" for row in ROWS if (fault := _fault(node, row, state)) is not None]
     assert wrong == []
     assert node.memory_mib() - before < MEMORY_MIB

@@ -14,7 +14,8 @@ from tests.support.hostile.sqs import node  # noqa: F401  a fixture
 
 pytestmark = [pytest.mark.integration, pytest.mark.asyncio(loop_scope="module")]
 
-ENTRY, ATTRIBUTE = "PublishBatchRequestEntries.member.1", "MessageAttributes.entry.1"
+ENTRY = "PublishBatchRequestEntries.member.1"
+ATTRIBUTE = "MessageAttributes.entry.1"
 JUNK = (("", ""), ("", "\0<ü" * 100), ("", "arn:aws:sns:::: "), (".member.1.entry", "1"))
 """What is added to a parameter's name, and its value."""
 

@@ -33,8 +33,11 @@ def junk_variants(value: Any) -> Iterator[Any]:
 
 def good_requests(handle: str) -> dict[str, dict[str, Any]]:
     """Return a valid request for each operation, with every parameter that the listener reads."""
-    queue, line, source = {"QueueUrl": "q"}, {"QueueUrl": "line.fifo"}, {"SourceArn": arn("dead")}
-    text, page = {"DataType": "String", "StringValue": "x"}, {"MaxResults": 1, "NextToken": "YQ=="}
+    queue = {"QueueUrl": "q"}
+    line = {"QueueUrl": "line.fifo"}
+    source = {"SourceArn": arn("dead")}
+    text = {"DataType": "String", "StringValue": "x"}
+    page = {"MaxResults": 1, "NextToken": "YQ=="}
     message = {
         "MessageBody": "x", "DelaySeconds": 0, "MessageGroupId": "g", "MessageDeduplicationId": "d",
         "MessageAttributes": {"a": {"DataType": "Binary", "BinaryValue": "YQ=="}},
@@ -77,7 +80,8 @@ async def test_junk_in_any_sqs_parameter_causes_no_server_error(node: LocalClust
         await sqs.send(await sqs.create("q", RedrivePolicy=redrive(await sqs.create("dead"), 9)), "x")
         requests = good_requests((await sqs.receive("q", VisibilityTimeout=3_600))[0]["ReceiptHandle"])
         assert requests.keys() == OPERATIONS.keys()
-        wrong, never_good = [], set(requests)
+        wrong = []
+        never_good = set(requests)
         for operation, good in requests.items():
             for request in (good, *junk_variants(good)):
                 try:

@@ -62,7 +62,8 @@ class Spare:
         earlier tests may have used it."""
         if new:
             await self.end()
-        running, self._cluster = self._cluster, None
+        running = self._cluster
+        self._cluster = None
         if running is None:
             running = LocalCluster(configuration(self._folders.mktemp("cluster")))
         is_kept = False

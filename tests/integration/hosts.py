@@ -67,7 +67,8 @@ def why_missing() -> str:
 @contextmanager
 def hosts(addresses: Sequence[str], folder: Path) -> Iterator[list[Host]]:
     """A host for each address, all on one network of their own."""
-    switch, made = Host(), []
+    switch = Host()
+    made = []
     try:
         switch.network("link add wire type bridge")
         switch.network("link set wire up")

@@ -70,7 +70,8 @@ def use_kafka(settings: Settings, host: str, number: str) -> None:
         "ssl.ca.location": settings.ca,
     }
     if number:
-        producer, results = confluent_kafka.Producer(config), []
+        producer = confluent_kafka.Producer(config)
+        results = []
         producer.produce("shop-kafka", number.encode(), on_delivery=lambda error, _: results.append(error))
         producer.flush(TIMEOUT_S)
         assert results == [None], results
@@ -135,7 +136,8 @@ def is_listening(host: str) -> bool:
 
 
 def main() -> None:
-    settings, is_draining = Settings(**json.loads(sys.argv[1])), threading.Event()
+    settings = Settings(**json.loads(sys.argv[1]))
+    is_draining = threading.Event()
     signal.signal(signal.SIGUSR1, lambda *_: is_draining.set())
     for use in (use_grpc, use_kafka, use_amqp, use_sqs):
         threading.Thread(target=keep_using, args=(use, settings, is_draining), daemon=True).start()

@@ -44,7 +44,8 @@ class Secured:
 @asynccontextmanager
 async def secured_cluster(directory: Path) -> AsyncIterator[Secured]:
     """Start three nodes with TLS and ACLs. The files of their client have byte order marks and CRLF."""
-    cluster, files = LocalCluster(closed(configuration(directory), directory)), directory / "certs"
+    cluster = LocalCluster(closed(configuration(directory), directory))
+    files = directory / "certs"
     (files / "chained.pem").write_text(_from_intermediate_ca(files, "chained"), encoding="utf-8-sig", newline="\r\n")
     (files / "other-ca.pem").write_bytes(Authority.create("other").certificate)
     for encoding in ("utf-8-sig", "utf-16"):
@@ -66,7 +67,8 @@ def _from_intermediate_ca(files: Path, user: str) -> str:
     root = (files / "ca.pem").read_bytes()
     root_key = serialization.load_pem_private_key((files / "ca.key").read_bytes(), None)
     assert isinstance(root_key, ec.EllipticCurvePrivateKey)
-    key, issuer = ec.generate_private_key(ec.SECP256R1()), x509.load_pem_x509_certificate(root).subject
+    key = ec.generate_private_key(ec.SECP256R1())
+    issuer = x509.load_pem_x509_certificate(root).subject
     draft = _draft(_common_name("intermediate"), issuer, root_key, key.public_key(), days=1)
     draft = draft.add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
     intermediate = Authority(draft.sign(root_key, hashes.SHA256()), key)

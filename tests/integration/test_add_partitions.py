@@ -18,7 +18,9 @@ from tests.support.integration.kafka import settings
 
 pytestmark = pytest.mark.integration
 
-TOPIC, BEFORE, AFTER = "growing", 2, 6
+TOPIC = "growing"
+BEFORE = 2
+AFTER = 6
 
 
 class Reading:

@@ -51,7 +51,8 @@ async def test_amqplib_client_survives_a_node_kill(cluster: LocalCluster, tmp_pa
 
 
 async def test_amqp091_go_client_survives_a_node_kill(cluster: LocalCluster, tmp_path: Path) -> None:
-    go, place = tool("go"), copy_client("amqp091-go", tmp_path)
+    go = tool("go")
+    place = copy_client("amqp091-go", tmp_path)
     fetch_or_skip([go, "mod", "download"], place, GOTOOLCHAIN="local")
     run_build([go, "build", "-o", "build/check", "."], place, GOTOOLCHAIN="local")
     await check_survives_node_kill(cluster, [str(place / "build/check")], place)

@@ -49,7 +49,8 @@ async def place(request: pytest.FixtureRequest, cluster: LocalCluster) -> AsyncI
 
 
 async def test_messages_are_delivered_in_order_with_requeued_ones_first(place: QueueLocation) -> None:
-    client, queue = place.client, await place.queue()
+    client = place.client
+    queue = await place.queue()
     for number in range(6):
         client.begin_publish(queue, b"%d" % number)
     assert await client.count(queue) == 6, "also before they are confirmed"
@@ -72,7 +73,8 @@ async def test_messages_are_delivered_in_order_with_requeued_ones_first(place: Q
 async def test_messages_buffered_for_an_amqp_consumer_but_never_sent_are_not_marked_redelivered(
     place: QueueLocation,
 ) -> None:
-    client, queue = place.client, await place.queue()
+    client = place.client
+    queue = await place.queue()
     await client.publish(queue, *(b"%d" % number for number in range(4_000)))
     await client.consume(queue, prefetch=200)
     for number in range(1_200):
@@ -91,7 +93,9 @@ async def test_messages_buffered_for_an_amqp_consumer_but_never_sent_are_not_mar
 
 
 async def test_amqp_message_properties_and_a_large_body_are_delivered_byte_for_byte(place: QueueLocation) -> None:
-    client, queue, content = place.client, await place.queue(), secrets.token_bytes(3_000_000)
+    client = place.client
+    queue = await place.queue()
+    content = secrets.token_bytes(3_000_000)
     properties = {"headers": {"n": 7, "deep": {"list": [1.5, None]}}, "content_type": "a/b", "message_id": "m"}
     await client.publish(queue, content, b"", **properties)
     for expected in (content, b""):
@@ -100,7 +104,8 @@ async def test_amqp_message_properties_and_a_large_body_are_delivered_byte_for_b
 
 
 async def test_unacked_messages_of_a_lost_connection_go_to_another_consumer(place: QueueLocation) -> None:
-    client, queue = place.client, await place.queue()
+    client = place.client
+    queue = await place.queue()
     await client.publish(queue, b"a", b"b")
     async with connected(place.cluster, 3) as dying:
         await dying.consume(queue)
@@ -114,7 +119,8 @@ async def test_unacked_messages_of_a_lost_connection_go_to_another_consumer(plac
 
 
 async def test_newer_message_with_a_higher_priority_is_delivered_first(place: QueueLocation) -> None:
-    client, queue = place.client, await place.queue(x_max_priority=5)
+    client = place.client
+    queue = await place.queue(x_max_priority=5)
     for priority in (0, 1, 3):
         await client.publish(queue, b"%d" % priority, priority=priority)
     assert (await client.get(queue)).body == b"3"
@@ -126,7 +132,8 @@ async def test_newer_message_with_a_higher_priority_is_delivered_first(place: Qu
 async def test_amqp_queue_orders_priorities_above_100_and_excludes_headers_from_max_length_bytes(
     place: QueueLocation,
 ) -> None:
-    client, queue = place.client, await place.queue(x_max_length_bytes=9, x_max_priority=255)
+    client = place.client
+    queue = await place.queue(x_max_length_bytes=9, x_max_priority=255)
     for priority in (101, 102, 100):
         await client.publish(queue, b"%d" % priority, priority=priority, headers={"trace": "0" * 55})
     assert await client.drain(queue) == [b"102", b"101", b"100"]
@@ -135,7 +142,8 @@ async def test_amqp_queue_orders_priorities_above_100_and_excludes_headers_from_
 async def test_amqp_queue_with_max_length_zero_drops_a_message_unless_a_consumer_is_waiting(
     place: QueueLocation,
 ) -> None:
-    client, queue = place.client, await place.queue(x_max_length=0)
+    client = place.client
+    queue = await place.queue(x_max_length=0)
     await client.publish(queue, b"lost")
     assert await client.count(queue) == 0
     await client.consume(queue)
@@ -182,7 +190,8 @@ async def test_rejected_message_is_immediately_readable_from_the_dead_letter_que
 
 
 async def test_rejected_message_returns_through_a_ttl_retry_queue(place: QueueLocation) -> None:
-    client, work = place.client, f"work-{secrets.token_hex(4)}"
+    client = place.client
+    work = f"work-{secrets.token_hex(4)}"
     wait = await place.queue(x_message_ttl=20, x_dead_letter_exchange="", x_dead_letter_routing_key=work)
     place.made.append(work)
     await place.maker.declare(work, lasts=place.lasts, x_dead_letter_exchange="", x_dead_letter_routing_key=wait)
@@ -195,7 +204,8 @@ async def test_rejected_message_returns_through_a_ttl_retry_queue(place: QueueLo
 
 
 async def test_reject_publish_nacks_exactly_the_messages_over_max_length(place: QueueLocation) -> None:
-    client, queue = place.client, await place.queue(x_max_length=5, x_overflow="reject-publish")
+    client = place.client
+    queue = await place.queue(x_max_length=5, x_overflow="reject-publish")
     await client.publish(queue, b"0", b"1")
     await client.publish(queue, *(b"%d" % number for number in range(2, 9)))
     assert client.refused == [6, 7, 8, 9]
@@ -203,7 +213,8 @@ async def test_reject_publish_nacks_exactly_the_messages_over_max_length(place: 
 
 
 async def test_single_active_consumer_is_enforced_across_nodes(place: QueueLocation) -> None:
-    client, queue = place.client, await place.queue(x_single_active_consumer=True)
+    client = place.client
+    queue = await place.queue(x_single_active_consumer=True)
     tag = await client.consume(queue, no_ack=True)
     await client.publish(queue, b"first")
     assert (await client.delivery()).body == b"first"
@@ -218,7 +229,8 @@ async def test_single_active_consumer_is_enforced_across_nodes(place: QueueLocat
 
 
 async def test_exclusive_consumer_is_enforced_across_nodes(place: QueueLocation) -> None:
-    client, queue = place.client, await place.queue()
+    client = place.client
+    queue = await place.queue()
     tag = await client.consume(queue, exclusive=True)
     async with connected(place.cluster, 3) as other:
         assert (await rejection(other.consume(queue))).code == 403
@@ -229,7 +241,8 @@ async def test_exclusive_consumer_is_enforced_across_nodes(place: QueueLocation)
 
 
 async def test_queue_purge_skips_unacked_messages_and_queue_delete_cancels_consumers(place: QueueLocation) -> None:
-    client, queue = place.client, await place.queue()
+    client = place.client
+    queue = await place.queue()
     await client.publish(queue, b"a", b"b", b"c")
     tag = await client.consume(queue, prefetch=1)
     await client.delivery()
@@ -241,7 +254,8 @@ async def test_queue_purge_skips_unacked_messages_and_queue_delete_cancels_consu
 
 
 async def test_unused_queue_is_deleted_after_x_expires(place: QueueLocation) -> None:
-    client, queue = place.client, await place.queue(x_expires=1_000)
+    client = place.client
+    queue = await place.queue(x_expires=1_000)
 
     async def is_gone() -> bool:
         await client.publish(queue, b"is no use", mandatory=True)
@@ -252,7 +266,9 @@ async def test_unused_queue_is_deleted_after_x_expires(place: QueueLocation) -> 
 
 
 async def test_every_exchange_type_routes_to_durable_and_transient_queues(place: QueueLocation) -> None:
-    client, queue, rest = place.client, await place.queue(), await place.queue()
+    client = place.client
+    queue = await place.queue()
+    rest = await place.queue()
     await client.exchange("shop", "topic", arguments={"alternate-exchange": "later"})
     for name, kind in (("later", "fanout"), ("by-headers", "headers")):
         await client.exchange(name, kind)
@@ -327,7 +343,8 @@ async def test_reject_publish_dlx_dead_letters_the_rejected_message(place: Queue
 
 
 async def test_a_wildcard_within_a_word_of_a_binding_key_is_an_ordinary_character(place: QueueLocation) -> None:
-    client, queue = place.client, await place.queue()
+    client = place.client
+    queue = await place.queue()
     await client.bind(queue, "amq.topic", "C#.*")
     for key in ("C.jobs", "C#.jobs", "Cpp.jobs"):
         await client.publish(key, key.encode(), exchange="amq.topic")
@@ -380,7 +397,8 @@ async def test_queue_with_max_length_zero_dead_letters_with_reason_maxlen(place:
 
 
 async def test_amqp_queue_distributes_messages_evenly_per_consumer_not_per_node(place: QueueLocation) -> None:
-    client, queue = place.client, await place.queue()
+    client = place.client
+    queue = await place.queue()
     async with connected(place.cluster, 3) as other:
         await client.consume(queue, no_ack=True)
         for _ in range(4):

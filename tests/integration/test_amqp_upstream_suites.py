@@ -81,7 +81,8 @@ async def test_upstream_suite_of_amqplib_passes(cluster: LocalCluster, tmp_path:
 
 
 async def test_upstream_suite_of_amqp091_go_passes(cluster: LocalCluster, tmp_path: Path) -> None:
-    go, place = tool("go"), copy_client("amqp091-go", tmp_path)
+    go = tool("go")
+    place = copy_client("amqp091-go", tmp_path)
     fetch_or_skip([go, "mod", "download"], place, GOTOOLCHAIN="local")
     command = [
         go,

@@ -141,7 +141,8 @@ async def test_external_jwt_authenticates_unless_it_has_expired(home: Home) -> N
 
 async def test_password_rotation_causes_no_errors_in_running_clients(home: Home) -> None:
     """No program sees an error, whether the cluster or the password file changes first."""
-    topic, file = "long-run", home.folder / "shop.txt"
+    topic = "long-run"
+    file = home.folder / "shop.txt"
     programs = [partial(_produce, stream=False), partial(_produce, stream=True), _consume, _share, _work]
     steps = [0] * len(programs)
 
@@ -288,7 +289,8 @@ def test_a_share_consumer_needs_only_to_read_its_group_and_topic(home: Home) -> 
 
 
 async def test_amqp_clients_authenticate_and_are_limited_by_acls(home: Home) -> None:
-    port, certificates = home.config.nodes[0].amqp_port, home.folder / "certs"
+    port = home.config.nodes[0].amqp_port
+    certificates = home.folder / "certs"
     trusted, certified = (ssl.create_default_context(cafile=certificates / "ca.pem") for _ in range(2))
     certified.load_cert_chain(home.admin)
     rules = [
@@ -350,8 +352,10 @@ async def test_amqp_clients_authenticate_and_are_limited_by_acls(home: Home) -> 
 
 async def test_sqs_and_sns_clients_authenticate_with_access_keys_and_are_limited_by_acls(home: Home) -> None:
     printed = dict(line.split("=") for line in home.done("user", "add-key", "amazon").splitlines())
-    key_id, secret = printed["AWS_ACCESS_KEY_ID"], printed["AWS_SECRET_ACCESS_KEY"]
-    port, roots = home.config.nodes[1].sqs_port, home.folder / "certs" / "ca.pem"
+    key_id = printed["AWS_ACCESS_KEY_ID"]
+    secret = printed["AWS_SECRET_ACCESS_KEY"]
+    port = home.config.nodes[1].sqs_port
+    roots = home.folder / "certs" / "ca.pem"
     rules = [
         AccessRule("amazon", "topic", "ours-*", allow=("read",)),
         AccessRule("amazon", "group", "sqs", allow=("read",)),
@@ -360,7 +364,8 @@ async def test_sqs_and_sns_clients_authenticate_with_access_keys_and_are_limited
     async with AsyncExitStack() as stack:
         admin = await stack.enter_async_context(raftmq.connect(home.addresses[0], tls=home.admin))
         await admin.admin.add_rules(rules)
-        second, own = await admin.users.add_key("amazon"), await admin.users.add_key("admin")
+        second = await admin.users.add_key("amazon")
+        own = await admin.users.add_key("admin")
         user, later, boss, wrong, outsider = (
             stack.enter_context(Amazon(port, key, roots))
             for key in (
@@ -368,7 +373,8 @@ async def test_sqs_and_sns_clients_authenticate_with_access_keys_and_are_limited
                 ("any", "thing"),
             )
         )  # fmt: skip
-        ours, theirs = await boss.topic("ours"), await boss.topic("theirs")
+        ours = await boss.topic("ours")
+        theirs = await boss.topic("theirs")
         subscription = await boss.subscribed(ours, "ours-work", RawMessageDelivery="true")
         assert await user.topic("ours") == ours
         await user.publish(TopicArn=ours, Message="signed")

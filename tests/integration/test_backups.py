@@ -17,7 +17,8 @@ from tests.support.integration.backups import command
 
 pytestmark = pytest.mark.integration
 
-TOPIC, GROUP = "jobs", "packers"
+TOPIC = "jobs"
+GROUP = "packers"
 FAR_AHEAD_MS = 4_102_444_800_000
 
 

@@ -36,12 +36,14 @@ async def test_point_in_time_restore_and_parquet_export_need_only_the_backup_buc
     raftmq_command: Command, tmp_path: Path, request: pytest.FixtureRequest, kind: str
 ) -> None:
     """The original host runs two processes, and its topic is in a virtual host."""
-    url, command = f"file://{tmp_path}/bucket", raftmq_command
+    url = f"file://{tmp_path}/bucket"
+    command = raftmq_command
     if kind == "s3":
         url = f"s3://{BUCKET}/{secrets.token_hex(4)}"
         command = partial(raftmq_command, **request.getfixturevalue("seaweedfs").environment)
     (tmp_path / "key").write_text(secrets.token_hex(32))
-    key, points = ("--key-file", "key"), []
+    key = ("--key-file", "key")
+    points = []
     async with started(configuration(tmp_path / "old", 2, hosts=1)) as old, raftmq.connect(old.bootstrap) as client:
         await client.admin.create_virtual_host("live")
         await client.admin.create_topic(TOPIC, partitions=2)
@@ -70,7 +72,8 @@ async def test_point_in_time_restore_and_parquet_export_need_only_the_backup_buc
 async def test_restore_that_excludes_a_topic_keeps_the_rest_of_its_transactions(
     raftmq_command: Command, tmp_path: Path
 ) -> None:
-    url, new = f"file://{tmp_path}/bucket", configuration(tmp_path / "new", 1, hosts=1)
+    url = f"file://{tmp_path}/bucket"
+    new = configuration(tmp_path / "new", 1, hosts=1)
     async with started(configuration(tmp_path / "old", 1, hosts=1)) as old, raftmq.connect(old.bootstrap) as client:
         for topic in ("orders", "clicks"):
             await client.admin.create_topic(topic, partitions=1)

@@ -27,7 +27,9 @@ ROOT = Path(__file__).parents[2]
 ADDRESSES = {"mq1": "10.0.1.11", "mq2": "10.0.2.12", "mq3": "10.0.3.13"}
 PROTOCOLS = ("grpc", "kafka", "amqp", "sqs")
 PASSWORD = "correct horse battery"
-CONFIG, CERTS, APP = "/etc/raftmq/cluster.yml", "/etc/raftmq/certs", "/opt/billing"
+CONFIG = "/etc/raftmq/cluster.yml"
+CERTS = "/etc/raftmq/certs"
+APP = "/opt/billing"
 
 
 def manual(page: str, beginning: str) -> str:
@@ -171,7 +173,8 @@ def grow_to_three_nodes(site: Site) -> None:
 
 def change_certificates(site: Site, command: str) -> None:
     """Run a command, and hand out its files. The application gets them last, and no request fails."""
-    errors, loaded = site.errors(), {number: site.count(number, "new certificates in use") for number in site.hosts}
+    errors = site.errors()
+    loaded = {number: site.count(number, "new certificates in use") for number in site.hosts}
     site.run(command)
     for number in site.hosts:
         site.copy_certificates(number)

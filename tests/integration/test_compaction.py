@@ -21,11 +21,13 @@ RECORDS = 5_000
 
 
 async def test_replicas_converge_after_nodes_are_killed_during_log_compaction(cluster: LocalCluster) -> None:
-    rng, newest = Random(1), dict[bytes, bytes]()
+    rng = Random(1)
+    newest = dict[bytes, bytes]()
 
     async def write(producer: raftmq.Producer) -> None:
         for _ in range(RECORDS):
-            key, value = b"key %d" % rng.randrange(KEYS), b"%d" % rng.randrange(10**9) * 8
+            key = b"key %d" % rng.randrange(KEYS)
+            value = b"%d" % rng.randrange(10**9) * 8
             newest[key] = value
             await producer.enqueue(value, key)
         await producer.flush()

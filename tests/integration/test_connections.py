@@ -127,7 +127,8 @@ async def test_the_clusters_consumer_timeout_applies_to_amqp_and_grpc(tmp_path: 
 async def test_connection_list_counts_a_grpc_workers_messages_across_partition_leaders(
     cluster: LocalCluster, raftmq_command: Command
 ) -> None:
-    api, command = Api(cluster), against(cluster.bootstrap, raftmq_command)
+    api = Api(cluster)
+    command = against(cluster.bootstrap, raftmq_command)
     await api.topic("mails", partitions=3)
     for partition in range(3):
         await api.produce("mails", "a", "b", partition=partition)

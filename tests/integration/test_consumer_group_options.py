@@ -56,7 +56,8 @@ async def check_static_member_takes_over_its_partitions(client: Client) -> None:
     async with first, client.consumer("tills", group="tills", instance_id="till-2") as other:
         await until(lambda: owns_partitions(first, 2))
         await until(lambda: owns_partitions(other, 2))
-        had, kept = first.assignment, other.assignment
+        had = first.assignment
+        kept = other.assignment
         async with client.consumer("tills", group="tills", instance_id="till-1") as successor:
             await until(lambda: owns_partitions(successor, 2))
             assert (successor.assignment, other.assignment) == (had, kept), "nobody else notices"
@@ -108,7 +109,8 @@ async def check_uniform_assignment_across_topics(client: Client) -> None:
 
 async def check_more_members_than_partitions(client: Client) -> None:
     await create_filled_topic(client, "few", 1)
-    busy, idle = client.consumer("few", group="few"), client.consumer("few", group="few")
+    busy = client.consumer("few", group="few")
+    idle = client.consumer("few", group="few")
     async with idle:
         async with busy:
             await until(lambda: own_partitions_together((busy, idle), 1))
@@ -167,7 +169,8 @@ async def fail_on_second_record(client: Client, group: str, mode: CommitMode) ->
 async def check_explicit_offset_commits(client: Client) -> None:
     """A member can commit any offset, whatever it has received. Readers of the commit get its metadata and time."""
     await create_filled_topic(client, "ledger", 2, records=3)
-    first, second = ("ledger", 0), ("ledger", 1)
+    first = ("ledger", 0)
+    second = ("ledger", 1)
     async with client.consumer("ledger", group="ledger", commit="manual") as consumer:
         assert [(await anext(consumer)).offset for _ in range(3)] == [0, 1, 2]
         await consumer.commit({first: 2}, metadata="total: 1")

@@ -19,7 +19,9 @@ from tests.integration.workload import until
 
 pytestmark = pytest.mark.integration
 
-TOPIC, GROUP, PARTITIONS = "orders", "billing", 6
+TOPIC = "orders"
+GROUP = "billing"
+PARTITIONS = 6
 
 
 class Reader:

@@ -71,7 +71,8 @@ def test_deployment_guide_sets_up_three_hosts_that_serve_all_protocols(tmp_path:
         while "healthy" not in (said := first.run(f"{status} || true")):
             assert time.monotonic() < deadline, said
             time.sleep(0.5)
-        raftmq, config = "/opt/raftmq/bin/raftmq", "--config /etc/raftmq/cluster.yml"
+        raftmq = "/opt/raftmq/bin/raftmq"
+        config = "--config /etc/raftmq/cluster.yml"
         first.run(f"{raftmq} topic create orders {config}")
         first.run(f"echo one | {raftmq} produce orders {config}")
         assert "one" in first.run(f"{raftmq} consume orders --from earliest --max 1 {config}")

@@ -46,7 +46,8 @@ async def test_example_client_fails_over_when_its_first_node_is_killed(program: 
     """Each record is stored once, and a queue and a consumer group receive all of them, although the first bootstrap
     node is killed."""
     async with secured_cluster(tmp_path) as secured:
-        cluster, client = secured.cluster, secured.admin
+        cluster = secured.cluster
+        client = secured.admin
         await client.admin.create_topic(TOPIC, partitions=3, replication_factor=3, max_batch_bytes=8 * 2**20)
         async with client.producer(TOPIC, compression="zstd") as producer:
             await asyncio.gather(*(producer.send(value) for value in OTHERS))

@@ -97,7 +97,8 @@ async def test_forged_and_replayed_raft_messages_are_counted_and_cause_no_term_j
     async with Workload(cluster) as load:
         await load.more()
         cluster_id = load.client.cluster_id
-        me, two = await replica_id(cluster, ONE), await replica_id(cluster, NodeId(2))
+        me = await replica_id(cluster, ONE)
+        two = await replica_id(cluster, NodeId(2))
         replicas = await load.client.cluster.list_replicas(ONE)
         frames = [
             peer_pb2.Frame(messages=[message]).SerializeToString()
@@ -106,7 +107,8 @@ async def test_forged_and_replayed_raft_messages_are_counted_and_cause_no_term_j
             for message in forged(source, me, replica)
         ]
         beyond = peer_pb2.RaftMessage(group=replicas[0].group_id, source=OUTSIDER, target=me, term=replicas[0].term + 1)
-        beyond.request_vote.last_index, beyond.request_vote.transfer = 2**40, True
+        beyond.request_vote.last_index = 2**40
+        beyond.request_vote.transfer = True
         frames.append(peer_pb2.Frame(messages=[beyond]).SerializeToString())
         for source in (OUTSIDER, two, two):  # the second time it is what was recorded, on another connection
             await send(cluster, cluster_id, source, frames)

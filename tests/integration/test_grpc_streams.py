@@ -154,7 +154,8 @@ async def test_stopping_node_ends_open_grpc_streams_with_shutting_down(cluster: 
     async with client.producer(TOPIC) as producer, Stub(cluster, node) as broker:
         await producer.send(b"x")
         wanted = broker_pb2.Subscription(topic=TOPIC, partition=0, offset=0)
-        subscribed, producing = broker.Subscribe(), broker.ProduceStream()
+        subscribed = broker.Subscribe()
+        producing = broker.ProduceStream()
         await subscribed.write(broker_pb2.SubscribeRequest(subscription=wanted, records=PLENTY, bytes=PLENTY))
         assert (await subscribed.read()).next_offset == 1
         request = broker_pb2.ProduceRequest(topic=TOPIC, partition=0, records=[types_pb2.Record(value=b"y")])

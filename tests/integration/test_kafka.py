@@ -43,7 +43,9 @@ def consume(
 ) -> list[int]:
     """The values of `count` records, read in a group that commits all of them."""
     options = {"auto_offset_reset": "earliest", "group_id": group, "enable_auto_commit": False}
-    consumer, found, until_s = Consumer(settings(cluster, **options)), [], time.monotonic() + WAIT_S
+    consumer = Consumer(settings(cluster, **options))
+    found = []
+    until_s = time.monotonic() + WAIT_S
     consumer.subscribe([topic])
     try:
         while len(found) < count and time.monotonic() < until_s:
@@ -115,7 +117,9 @@ async def test_a_consumer_uses_a_fetch_session_and_replaces_a_lost_one(
         consumer = kafka.KafkaConsumer(
             bootstrap_servers=bootstrap(cluster), auto_offset_reset="earliest", fetch_max_wait_ms=20
         )
-        producer, found, until_s = Producer(settings(cluster)), list[int](), time.monotonic() + WAIT_S
+        producer = Producer(settings(cluster))
+        found = list[int]()
+        until_s = time.monotonic() + WAIT_S
         try:
             consumer.assign([kafka.TopicPartition("sessions", index) for index in range(2)])
             for number in range(10):
@@ -189,7 +193,8 @@ async def test_kafka_delete_records_moves_the_log_start_and_offsets_for_times_sk
     cluster: LocalCluster,
 ) -> None:
     def change() -> tuple[list[int], int, int]:
-        producer, part = Producer(settings(cluster)), partial(TopicPartition, "dated", 0)
+        producer = Producer(settings(cluster))
+        part = partial(TopicPartition, "dated", 0)
         for number in range(10):
             producer.produce("dated", b"%d" % number, partition=0, timestamp=1_000_000 + 10_000 * number)
         assert producer.flush(WAIT_S) == 0
@@ -336,7 +341,9 @@ async def test_kafka_group_survives_coordinator_failover_without_a_rebalance(clu
 
         def read() -> list[int]:
             options = {"auto_offset_reset": "earliest", "group_id": "outlived", "enable_auto_commit": False}
-            consumer, found, until_s = Consumer(settings(cluster, **options)), [], time.monotonic() + WAIT_S
+            consumer = Consumer(settings(cluster, **options))
+            found = []
+            until_s = time.monotonic() + WAIT_S
             consumer.subscribe(["outlived"], on_assign=lambda _, partitions: assignments.append(len(partitions)))
             try:
                 while len(found) < 1_000 and time.monotonic() < until_s:

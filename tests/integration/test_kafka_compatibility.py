@@ -27,7 +27,9 @@ from tests.support.messages import says
 
 pytestmark = pytest.mark.integration
 
-TOPIC, GROUP, TIMEOUT_MS = "orders", "billing", 30_000
+TOPIC = "orders"
+GROUP = "billing"
+TIMEOUT_MS = 30_000
 RECORD = Record(EPOCH_MS, b"key", b"value", [])
 
 
@@ -101,7 +103,9 @@ async def test_unknown_kafka_producer_retrying_in_order_is_accepted_across_a_seq
         found = await nodes.produce(write_batch([RECORD], "none", producer, sequence, transactional=False))
         return error_of(found) or found.base_offset
 
-    first, second, retry = SEQUENCES - 2, SEQUENCES - 1, "NOT_ENOUGH_REPLICAS"
+    first = SEQUENCES - 2
+    second = SEQUENCES - 1
+    retry = "NOT_ENOUGH_REPLICAS"
     assert [await send(sequence) for sequence in (second, first, second)] == [retry] * 3
     assert [await send(sequence) for sequence in (first, second, 0, 1)] == [0, 1, 2, 3]
     assert [await send(sequence) for sequence in (second, 0)] == [1, 2], "duplicates"
@@ -185,7 +189,8 @@ async def test_kafka_offset_commit_can_rewind_and_committing_minus_one_deletes_t
 
 
 async def test_kafka_consumer_heartbeat_accepts_a_subscription_to_more_than_100_topics(nodes: Nodes) -> None:
-    node, member = await nodes.coordinator(), {"group_id": GROUP, "member_id": "sink"}
+    node = await nodes.coordinator()
+    member = {"group_id": GROUP, "member_id": "sink"}
     names = [f"table-{number}" for number in range(101)]
     joined = await nodes.call(ApiKey.CONSUMER_GROUP_HEARTBEAT, node, **member, subscribed_topic_names=names)
     assert error_of(joined) is None

@@ -42,7 +42,8 @@ async def test_kafka_consumer_reads_each_record_once_when_the_coordinator_is_kil
 ) -> None:
     found: list[int] = []
     is_over = threading.Event()
-    name, admin = f"dies-{protocol}", AdminClient(settings(cluster))
+    name = f"dies-{protocol}"
+    admin = AdminClient(settings(cluster))
     async with raftmq.connect(cluster.bootstrap) as client:
         await client.admin.create_topic(name, partitions=3)
         await asyncio.to_thread(produce, cluster, name, COUNT // 2)

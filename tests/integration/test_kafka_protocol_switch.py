@@ -34,7 +34,8 @@ class Member:
 
 @asynccontextmanager
 async def consuming(cluster: LocalCluster, topics: list[str], **options: object) -> AsyncIterator[Member]:
-    member, is_over = Member(), threading.Event()
+    member = Member()
+    is_over = threading.Event()
     options |= {"group_id": topics[0], "auto_offset_reset": "earliest", "enable_auto_commit": False}
 
     def read() -> None:
@@ -90,7 +91,8 @@ async def test_kafka_consumer_group_switches_from_the_classic_protocol_to_kip_84
 async def test_kafka_range_assignor_gives_a_member_the_same_partition_numbers_of_both_topics(
     cluster: LocalCluster,
 ) -> None:
-    topics, options = ["left", "right"], {"group_protocol": "consumer", "group_remote_assignor": "range"}
+    topics = ["left", "right"]
+    options = {"group_protocol": "consumer", "group_remote_assignor": "range"}
     await until_newest_version(cluster)
     async with raftmq.connect(cluster.bootstrap) as client:
         for topic in topics:

@@ -58,7 +58,9 @@ pytestmark = pytest.mark.integration
 
 HIDDEN = "merger-with-acme"
 """A topic, which is also a queue of SQS; a group that reads it, and an exchange that leads to it."""
-OUTSIDER, NOBODY, ADMIN = "", "nobody", "admin"
+OUTSIDER = ""
+NOBODY = "nobody"
+ADMIN = "admin"
 PASSWORD = "correct horse battery"
 LONG = 2**20
 MEMORY_MIB = 400

@@ -26,7 +26,8 @@ KEYS = ["z", "a", "m"]
 
 async def truncate(client: Client) -> None:
     """Add and remove a large binding until the metadata log has lost every entry that it has now."""
-    last, label = await client.backups.log_end(CONTROLLER_GROUP), "x" * LABEL_BYTES_MAX
+    last = await client.backups.log_end(CONTROLLER_GROUP)
+    label = "x" * LABEL_BYTES_MAX
     for _ in range(100 * LOG_BYTES_MAX // LABEL_BYTES_MAX):
         await client.exchanges.bind("events", topic="orders", label=label)
         await client.exchanges.unbind("events", topic="orders", label=label)
@@ -47,7 +48,9 @@ async def expect_contents(client: Client) -> None:
 async def test_truncated_metadata_log_survives_a_restart_and_online_and_offline_backups(
     cluster: LocalCluster, tmp_path: Path
 ) -> None:
-    down, live, offline = NodeId(3), tmp_path / "live", tmp_path / "offline"
+    down = NodeId(3)
+    live = tmp_path / "live"
+    offline = tmp_path / "offline"
     async with raftmq.connect(cluster.bootstrap) as client:
         await client.admin.create_topic("orders", partitions=1)
         await client.send_once("orders", [raftmq.NewRecord(b"paid")], message_id="1")

@@ -49,7 +49,8 @@ async def _secured(folder: Path) -> AsyncIterator[LocalCluster]:
 
 
 async def _page(cluster: LocalCluster, path: str, certificate: Path | None = None) -> str:
-    address, folder = cluster.config.node(1).http_bind, cluster.config_file.parent / "certs"
+    address = cluster.config.node(1).http_bind
+    folder = cluster.config_file.parent / "certs"
     context = ssl.create_default_context(cafile=folder / "ca.pem")
     if certificate is not None:
         context.load_cert_chain(certificate)
@@ -119,7 +120,8 @@ async def test_mutual_tls_rejects_untrusted_clients_and_rotates_its_ca_under_loa
 
 async def _replace_the_authority(cluster: LocalCluster, folder: Path) -> None:
     """Rotate the CA step by step while records are sent, and then kill and restart a node."""
-    admin, old = folder / "certs" / "admin.pem", (folder / "certs" / "admin.pem").read_bytes()
+    admin = folder / "certs" / "admin.pem"
+    old = (folder / "certs" / "admin.pem").read_bytes()
     load = _Load(cluster, admin)
     loading = asyncio.create_task(load.run())
     try:

@@ -114,7 +114,8 @@ async def _check_passwords(ports: dict[str, int]) -> None:
 
 async def _check_alternative_names(ports: dict[str, int], folder: Path) -> None:
     """The own gRPC port sees the certificate in the handshake; the public one gets it in a login."""
-    billing, roots = folder / "billing.pem", folder / "roots.pem"
+    billing = folder / "billing.pem"
+    roots = folder / "roots.pem"
     for key, tls in (("client_port", billing), ("public.client_port", raftmq.Tls(roots, billing, billing))):
         async with raftmq.connect(f"127.0.0.1:{ports[key]}", tls=tls) as client:
             assert await client.users.who_am_i() == "dns:billing"

@@ -141,7 +141,8 @@ async def test_exposed_metrics_match_the_metric_catalogue(
     elsewhere |= {"raftmq_mirror_differences"}
     elsewhere |= {one.name for one in CATALOGUE if one.name.startswith("raftmq_tier_")}  # See test_tiered_storage.
     waiting = {"raftmq_queue_stuck", "raftmq_queue_oldest_age_seconds"}  # These need a backlog at a sample.
-    families, elsewhere = families - waiting, elsewhere | waiting
+    families = families - waiting
+    elsewhere = elsewhere | waiting
     known = {metric.name for metric in CATALOGUE} - {"raftmq_node_boot_count"} - elsewhere
     own = {name for name in families if name.startswith("raftmq_")}
     assert own == known

@@ -122,7 +122,8 @@ async def _error(channel: aio.Channel, method: str) -> RaftmqError | None:
 
 
 async def _call_once(channel: aio.Channel, method: str) -> RaftmqError | None:
-    described, request = METHODS[method], _request(method).SerializeToString()
+    described = METHODS[method]
+    request = _request(method).SerializeToString()
     name = full_name(described)
     try:
         if not described.client_streaming:
@@ -254,7 +255,8 @@ async def test_revoking_a_users_acls_stops_their_running_clients_while_other_use
         for user, its_rules in rules.items():
             await admin.admin.add_rules(its_rules)
             await secured.known(user, len(its_rules))
-        sent, received = 0, 0
+        sent = 0
+        received = 0
 
         async def send() -> None:
             nonlocal sent

@@ -24,7 +24,8 @@ PARTITIONS = 24
 RECORD_BYTES = 100
 COST_MAX = 3
 """This bound only detects regressions. The aim is 1.3, and docs/reference/speed.md has the measured figures."""
-WARM_UP_BATCHES, MEASURED_BATCHES = 60, 60
+WARM_UP_BATCHES = 60
+MEASURED_BATCHES = 60
 
 
 async def produce(client: raftmq.Client, batches: int, batch_records: int) -> int:
@@ -62,7 +63,8 @@ async def test_four_processes_per_host_share_the_cpu_time_evenly(tmp_path: Path,
     single = await cpu_us_per_record(tmp_path / "single", 1, batch_records)
     several = await cpu_us_per_record(tmp_path / "several", 4, batch_records)
     brokers = several[:-1]
-    imbalance, cost = max(brokers) / mean(brokers), sum(several) / sum(single)
+    imbalance = max(brokers) / mean(brokers)
+    cost = sum(several) / sum(single)
     figures = (
         f"CPU time per record: {sum(single):.2f} us with 1 process per host, {sum(several):.2f} us with 4 "
         f"({cost:.2f} times). The busiest of the 12 processes takes {imbalance:.2f} times the mean."

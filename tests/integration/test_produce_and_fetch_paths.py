@@ -67,7 +67,8 @@ class User:
             await outgoing.wait_closed()
 
     def amqp(self) -> pika.BlockingConnection:
-        credentials, tls = pika.credentials.ExternalCredentials(), pika.SSLOptions(self.tls, "localhost")
+        credentials = pika.credentials.ExternalCredentials()
+        tls = pika.SSLOptions(self.tls, "localhost")
         return pika.BlockingConnection(
             pika.ConnectionParameters("127.0.0.1", self.node.amqp_port, credentials=credentials, ssl_options=tls)
         )
@@ -118,7 +119,8 @@ async def subscribe(channel: grpc.aio.Channel, topic: str) -> None:
 
 
 async def poll(channel: grpc.aio.Channel, topic: str) -> None:
-    stub, member = groups_pb2_grpc.GroupsStub(channel), {"group": f"readers-{uuid4()}", "member_id": "reader"}
+    stub = groups_pb2_grpc.GroupsStub(channel)
+    member = {"group": f"readers-{uuid4()}", "member_id": "reader"}
     epoch = (await stub.Heartbeat(groups_pb2.HeartbeatRequest(**member, topics=[topic]))).member_epoch
     while not (await stub.Poll(groups_pb2.PollRequest(**member, member_epoch=epoch))).records:
         pass
@@ -211,7 +213,8 @@ async def create_topic(admin: User, client: raftmq.Client, name: str) -> None:
 
 @pytest.mark.parametrize("name", [*PRODUCERS, *CONSUMERS])
 async def test_every_produce_and_fetch_path_is_authorized_counted_and_throttled(home: Home, name: str) -> None:
-    admin, user = User(home, "admin"), User(home, name)
+    admin = User(home, "admin")
+    user = User(home, name)
     enter = partial((PRODUCERS | CONSUMERS)[name], user)
     needed, other, quota, metric = (
         ("write", "read", "produce_bytes_per_s", "raftmq_produced_records_total")
@@ -224,7 +227,8 @@ async def test_every_produce_and_fetch_path_is_authorized_counted_and_throttled(
     async def effects() -> tuple[str, float, float]:
         """Enter once. Return the result, the records that were counted, and the calls that were counted as denied."""
         denied = partial(total, admin, "raftmq_calls_total", reason="PERMISSION_DENIED")
-        records_before, denied_before = await records(), await denied()
+        records_before = await records()
+        denied_before = await denied()
         return await enter(), await records() - records_before, await denied() - denied_before
 
     async with raftmq.connect(home.addresses[0], tls=home.admin) as client:
@@ -243,7 +247,8 @@ async def test_every_produce_and_fetch_path_is_authorized_counted_and_throttled(
             results.append(await enter())
 
         await client.admin.set_quota(name, **{quota: 1})
-        throttled_before, entering = await throttled(), asyncio.create_task(enter_twice())
+        throttled_before = await throttled()
+        entering = asyncio.create_task(enter_twice())
         while not entering.done() and await throttled() == throttled_before:
             pass
         assert results.count("OK") <= 1

@@ -434,7 +434,8 @@ async def test_long_polls_fail_with_not_found_when_their_group_or_topic_is_delet
 ) -> None:
     """The error must name the deletion, and not report a missing leader after five seconds."""
     async with aio.insecure_channel(str(cluster.config.node(NodeId(1)).client_address)) as channel:
-        stub, broker = queue_pb2_grpc.QueueStub(channel), broker_pb2_grpc.BrokerStub(channel)
+        stub = queue_pb2_grpc.QueueStub(channel)
+        broker = broker_pb2_grpc.BrokerStub(channel)
 
         def receive(group: str, partition: int | None) -> asyncio.Future[Any]:
             request = queue_pb2.ReceiveRequest(topic=TOPIC, group=group, partition=partition)

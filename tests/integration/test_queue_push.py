@@ -301,7 +301,9 @@ async def test_queue_rate_limit_applies_across_two_push_workers(queue: Queue, re
 async def test_no_webhook_is_lost_when_a_leader_and_the_push_worker_are_killed(
     queue: Queue, receiver: Receiver
 ) -> None:
-    rng, accepted, total = Random(1), set[bytes](), 120
+    rng = Random(1)
+    accepted = set[bytes]()
+    total = 120
 
     async def fail_at_random(request: Request) -> web.Response:
         if rng.random() < 0.4:

@@ -42,7 +42,8 @@ pytestmark = pytest.mark.integration
 
 LEASE_MS = 12_000
 """Runs out in the test of leases, and nowhere else."""
-PARTITIONS, DRAIN_PER_S = 4, 6
+PARTITIONS = 4
+DRAIN_PER_S = 6
 NOISY = 5_000
 """More than are looked at ahead where nobody has turns."""
 
@@ -165,7 +166,8 @@ async def check_lease_extension(client: Client) -> None:
 
 
 async def check_circuit_breaker(client: Client, cluster: LocalCluster) -> None:
-    name, rules = "breakers", {"breaker_failures": 3, "attempts_max": 100}
+    name = "breakers"
+    rules = {"breaker_failures": 3, "attempts_max": 100}
     await create_filled_queue(client, name, [b"%d" % number for number in range(6)], breaker_pause_ms=LONG_MS, **rules)
 
     async def breakers() -> tuple[float, float]:

@@ -27,7 +27,8 @@ pytestmark = pytest.mark.integration
 
 TOPIC = "orders"
 TIMEOUT_MS = 60_000
-KIB, MIB = 1024, 1024 * 1024
+KIB = 1024
+MIB = 1024 * 1024
 MEMORY_BYTES = 32 * MIB
 """Less than the interpreter and its libraries take."""
 

@@ -32,7 +32,11 @@ from tests.support.messages import says
 __all__ = ["closed_address", "raftmq_command"]
 pytestmark = pytest.mark.integration
 
-OK, USAGE, UNAVAILABLE, REFUSED, INTERRUPTED = 0, 2, 3, 4, 130
+OK = 0
+USAGE = 2
+UNAVAILABLE = 3
+REFUSED = 4
+INTERRUPTED = 130
 PROPERTIES = {
     "content_type": "text/plain", "delivery_mode": 2, "priority": 3, "correlation_id": "c", "expiration": "86400000",
     "timestamp": datetime(2026, 1, 31, tzinfo=UTC),
@@ -85,10 +89,8 @@ async def test_rabbitmq_definitions_import_creates_the_same_topology_as_amqp_dec
             await admin.admin.delete_topic(topic.name)
         for exchange in await admin.exchanges.list():
             await admin.exchanges.delete(exchange.name, force=True)
-    plain, counts = (
-        SHOP | {"policies": []},
-        {"queues": 3, "exchanges": 4, "bindings": 5, "users": 0, "acls": 0, "policies": 0},
-    )
+    plain = SHOP | {"policies": []}
+    counts = {"queues": 3, "exchanges": 4, "bindings": 5, "users": 0, "acls": 0, "policies": 0}
     assert (await imported(command, plain, "--vhost", "/", "--dry-run"))["made"] == counts | {"vhosts": 0}
     assert await read_topology(cluster) == ({}, {}, set())
     assert (await imported(command, plain, "--vhost", "/"))["made"] == counts | {"vhosts": 0}
@@ -230,7 +232,8 @@ async def test_rabbitmq_move_preserves_bodies_properties_and_routing_keys(
         await client.publish("a.key", b"urgent", exchange="shop", **PROPERTIES)
         ended = await command(*old_to_new(cluster), "--json")
         assert (ended.code, ended.document) == (OK, {"moved": len(contents) + 1, "left": 0})
-        moved, twin = await client.get("new@here"), await client.get("twin")
+        moved = await client.get("new@here")
+        twin = await client.get("twin")
         assert (moved.body, moved.method.exchange, moved.method.routing_key) == (b"urgent", "shop", "a.key")
         assert moved.written == twin.written
         assert await bodies(client, "new@here") == contents

@@ -125,7 +125,8 @@ async def test_rolling_upgrade_and_downgrade_under_load_lose_no_record(release, 
         )
         await client.admin.create_topic("bills", partitions=3)
         load = Load(client)
-        producing, billing = tasks.create_task(load.produce()), tasks.create_task(load.bill())
+        producing = tasks.create_task(load.produce())
+        billing = tasks.create_task(load.bill())
 
         async def roll(python: str) -> None:
             cluster.python = python

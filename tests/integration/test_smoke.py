@@ -32,7 +32,8 @@ TIMEOUT_S = 240
 
 @pytest.fixture(scope="module")
 def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
-    folder, ports = tmp_path_factory.mktemp("smoke"), iter(free_ports(18))
+    folder = tmp_path_factory.mktemp("smoke")
+    ports = iter(free_ports(18))
     entries = tuple(
         entry(node, folder, (client, peer, http), kafka_port=kafka, amqp_port=amqp, sqs_port=sqs)
         for node, (client, peer, http, kafka, amqp, sqs) in enumerate(zip(*[ports] * 6, strict=True), start=1)

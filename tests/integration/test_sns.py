@@ -96,7 +96,8 @@ async def test_sns_create_topic_rejects_a_dotted_name_unless_an_exchange_of_that
 
 
 async def test_sns_subscriptions_apply_their_filter_policy_and_raw_delivery_setting(amazon: Amazon) -> None:
-    topic, text = await amazon.topic("shop"), "<ü> & \r\n"
+    topic = await amazon.topic("shop")
+    text = "<ü> & \r\n"
     await amazon.subscribed(topic, "raw", **RAW)
     socks = await amazon.subscribed(topic, "socks", FilterPolicy='{"kind": ["sock"]}')
     entries = [

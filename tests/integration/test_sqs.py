@@ -97,7 +97,8 @@ async def test_send_message_batch_is_one_append_and_fails_only_invalid_entries(
 async def test_sqs_message_of_maximum_size_is_delivered_and_dead_lettered(
     sqs: SqsJsonClient, other: SqsJsonClient
 ) -> None:
-    queue, body = await sqs.create("work", RedrivePolicy=redrive(await sqs.create("dead"), 1)), "ä" * 2**19
+    queue = await sqs.create("work", RedrivePolicy=redrive(await sqs.create("dead"), 1))
+    body = "ä" * 2**19
     await other.send(queue, body)
     assert bodies(await other.receive(queue, VisibilityTimeout=0)) == [body]
     assert await other.receive(queue) == []
@@ -277,7 +278,8 @@ async def test_sqs_receive_returns_nothing_from_a_paused_queue(sqs: SqsJsonClien
 async def test_concurrent_sqs_tag_and_attribute_changes_on_two_nodes_are_all_kept(
     sqs: SqsJsonClient, other: SqsJsonClient
 ) -> None:
-    queue, tags = await sqs.create("orders"), {f"tag {number}": "ä" for number in range(6)}
+    queue = await sqs.create("orders")
+    tags = {f"tag {number}": "ä" for number in range(6)}
     attributes = {"VisibilityTimeout": "7", "MessageRetentionPeriod": "99", "DelaySeconds": "3"}
     changes = [("TagQueue", {"Tags": dict([pair])}) for pair in tags.items()]
     changes += [("SetQueueAttributes", {"Attributes": dict([pair])}) for pair in attributes.items()]
@@ -371,7 +373,8 @@ async def test_aws_trace_header_defaults_to_the_requests_trace_id(sqs: SqsJsonCl
 
 
 async def test_sqs_queue_urls_keep_the_path_prefix_of_a_proxy(sqs: SqsJsonClient) -> None:
-    body, paths = json.dumps({"QueueName": await sqs.create("orders")}), []
+    body = json.dumps({"QueueName": await sqs.create("orders")})
+    paths = []
     for path, prefix in (("/aws/sqs/", ""), ("/", "/aws/sqs"), ("/aws/sqs/000000000000/other", ""), ("/", "<b>")):
         headers = {"X-Amz-Target": "AmazonSQS.GetQueueUrl", "X-Forwarded-Prefix": prefix}
         async with sqs.session.post(path, data=body, headers=headers) as response:
@@ -454,7 +457,8 @@ async def test_sqs_fifo_message_group_and_equal_grpc_record_key_go_to_the_same_p
 
 
 async def test_fifo_deduplication_survives_a_scope_change_and_is_reset_by_a_purge(sqs: SqsJsonClient) -> None:
-    queue, ids = await sqs.create("once.fifo"), {"MessageGroupId": "g", "MessageDeduplicationId": "d"}
+    queue = await sqs.create("once.fifo")
+    ids = {"MessageGroupId": "g", "MessageDeduplicationId": "d"}
     for scope in ("messageGroup", "queue"):
         await sqs.send(queue, "first", **ids)
         await sqs.ask("SetQueueAttributes", queue, Attributes={"DeduplicationScope": scope})

@@ -106,7 +106,8 @@ async def check_sender_id_cannot_be_forged(ann: SqsJsonClient, client: raftmq.Cl
 
 
 async def test_sqs_operations_enforce_acls_and_are_audited(tmp_path: Path) -> None:
-    file, certificates = tmp_path / "cluster.yml", tmp_path / "certs"
+    file = tmp_path / "cluster.yml"
+    certificates = tmp_path / "certs"
     file.write_text(CONFIG.format(*free_ports(4)))
     config = load(file)
     assert config.tls is not None

@@ -56,7 +56,8 @@ def read_share_group(port: int) -> list[bytes]:
 
 def read_amqp(port: int) -> list[bytes]:
     with pika.BlockingConnection(pika.ConnectionParameters(HOST, port)) as connection:
-        channel, found = connection.channel(), []
+        channel = connection.channel()
+        found = []
         channel.queue_declare(TOPIC, durable=True)
         for method, _, body in channel.consume(TOPIC):
             assert not method.redelivered
@@ -69,7 +70,8 @@ def read_amqp(port: int) -> list[bytes]:
 
 def read_sqs(port: int) -> list[bytes]:
     keys = {"aws_access_key_id": "any", "aws_secret_access_key": "any"}
-    sqs, found = boto3.client("sqs", endpoint_url=f"http://{HOST}:{port}", region_name="us-east-1", **keys), []
+    sqs = boto3.client("sqs", endpoint_url=f"http://{HOST}:{port}", region_name="us-east-1", **keys)
+    found = []
     url = sqs.create_queue(QueueName=TOPIC)["QueueUrl"]
     while len(found) < len(VALUES):
         for message in sqs.receive_message(QueueUrl=url, MaxNumberOfMessages=10, WaitTimeSeconds=5).get("Messages", []):

@@ -167,7 +167,8 @@ class TlsMigration:
 
     async def scrape(self, user: str) -> None:
         """Read a node's metrics as Prometheus does."""
-        certs, port = self.cluster.config_file.parent / "certs", self.cluster.config.node(1).http_bind.port
+        certs = self.cluster.config_file.parent / "certs"
+        port = self.cluster.config.node(1).http_bind.port
         context = ssl.create_default_context(cafile=certs / "ca.pem")
         context.load_cert_chain(certs / f"{user}.pem")
         reader, writer = await asyncio.open_connection("127.0.0.1", port, ssl=context)
@@ -187,7 +188,8 @@ class TlsMigration:
 
 
 async def test_unsecured_cluster_migrates_to_tls_and_acls_under_load(tmp_path: Path, raftmq_command: Command) -> None:
-    closing, certs = TlsMigration(tmp_path, raftmq_command), tmp_path / "certs"
+    closing = TlsMigration(tmp_path, raftmq_command)
+    certs = tmp_path / "certs"
     programs = Programs(closing.cluster)
     await closing.cluster.start_all()
     try:

@@ -54,7 +54,8 @@ REJECTED = [
 def home(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Home]:
     folder = tmp_path_factory.mktemp("identities")
     (folder / "keys").write_bytes(ISSUER_KEY.public_key().public_bytes(Encoding.PEM, PublicFormat.SubjectPublicKeyInfo))
-    config, entry = configuration(folder, count=1), {"audience": "raftmq", "keys": "keys"}
+    config = configuration(folder, count=1)
+    entry = {"audience": "raftmq", "keys": "keys"}
     people = {
         "issuer": f"https://localhost:{free_ports(1)[0]}/",
         "claim": "email",
@@ -73,7 +74,8 @@ class Listeners:
     """Each method returns the caller's user name, or the text of the error."""
 
     def __init__(self, home: Home, http: aiohttp.ClientSession) -> None:
-        self.home, self.http = home, http
+        self.home = home
+        self.http = http
         self.ca = home.folder / "certs" / "ca.pem"
         self.trust = ssl.create_default_context(cafile=self.ca)
         self.issuer = home.config.permissions.tokens[0].issuer
@@ -88,7 +90,8 @@ class Listeners:
     async def grpc(self, token: str) -> str:
         credentials = grpc.ssl_channel_credentials(self.ca.read_bytes())
         async with grpc.aio.secure_channel(self.home.addresses[0], credentials) as channel:
-            stub, metadata = access_pb2_grpc.AccessStub(channel), [("authorization", f"Bearer {token}")]
+            stub = access_pb2_grpc.AccessStub(channel)
+            metadata = [("authorization", f"Bearer {token}")]
             try:
                 return (await stub.WhoAmI(access_pb2.WhoAmIRequest(), metadata=metadata)).user
             except grpc.aio.AioRpcError as error:
@@ -167,7 +170,8 @@ async def test_invalid_jwt_is_rejected_by_grpc_kafka_http_and_the_console(
 async def test_jwt_with_a_client_id_but_no_user_name_authenticates_api_calls_but_not_a_console_login(
     listeners: Listeners,
 ) -> None:
-    claims, name = {"client_id": "ada@example.com"}, "corp:service:ada@example.com"
+    claims = {"client_id": "ada@example.com"}
+    name = "corp:service:ada@example.com"
     assert await listeners.bearing(listeners.token(claims), name) == [name] * 3
     assert says(await listeners.console(claims), "token-has-no-name-claim")
 

@@ -66,7 +66,9 @@ async def test_message_keeps_its_trace_through_retries_and_dead_lettering(cluste
 
 def printed(text: str) -> dict[str, Any]:
     """The spans that OpenTelemetry has printed, by name."""
-    found, at, decoder = {}, 0, json.JSONDecoder()
+    found = {}
+    at = 0
+    decoder = json.JSONDecoder()
     while at < len(text):
         span, end = decoder.raw_decode(text, at)
         found[span["name"]] = span

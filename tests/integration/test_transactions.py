@@ -80,7 +80,8 @@ async def test_transactions_process_each_record_once_while_nodes_are_killed(
             worker.cancel()
         ended = await asyncio.gather(*working, return_exceptions=True)
     assert {type(end) for end in ended} == {asyncio.CancelledError}
-    bills, totals = await read(client, "bills"), await read(client, "totals")
+    bills = await read(client, "bills")
+    totals = await read(client, "totals")
     assert sorted(map(int, filter(None, bills))) == list(range(ORDERS))
     assert sum(map(int, filter(None, totals))) == ORDERS, "of each transaction all is there, or nothing"
 
@@ -104,7 +105,8 @@ async def test_new_producer_with_the_same_transactional_id_fences_the_old_one(
 
 async def test_transaction_acks_a_queue_message_atomically_with_its_output(client: Client) -> None:
     """A message whose transaction fails is tried again, and one that is billed is not."""
-    failed, done = list[int](), asyncio.Event()
+    failed = list[int]()
+    done = asyncio.Event()
 
     async def bill(message: QueueMessage) -> None:
         async with client.transaction("billing") as transaction:

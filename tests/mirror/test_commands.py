@@ -96,7 +96,8 @@ async def clusters(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Cl
         (folder / name).mkdir()
     (file := folder / "old/cluster.yml").write_text(SOURCE.format(*free_ports(4)))
     await run(file.parent, "certs", "create")
-    old, new = LocalCluster(load(file), config_file=file), LocalCluster(configuration("new", folder / "new", 1))
+    old = LocalCluster(load(file), config_file=file)
+    new = LocalCluster(configuration("new", folder / "new", 1))
     async with started(old), started(new), connect(new.bootstrap) as client:
         async with connect(old.bootstrap, tls=folder / "old/certs/admin.pem") as admin:
             for topic in ("kafka", "raftmq", "secret"):
@@ -144,7 +145,9 @@ async def test_denied_kafka_source_access_lists_the_required_permissions(cluster
 
 
 async def test_mirror_copies_a_rewound_group_offset(clusters: Clusters) -> None:
-    client, destination, copy = clusters.client, Destination(clusters.client), PREFIX + "events"
+    client = clusters.client
+    destination = Destination(clusters.client)
+    copy = PREFIX + "events"
     await client.admin.create_topic("events", partitions=1)
     await destination.create(SourceTopic(copy, "a test", 1, {}), 0)
     topic_ids = {copy: (await client.admin.describe_topic(copy)).topic_id}
@@ -165,7 +168,8 @@ class SourceWithInvalidGroup(RenamingSource):
 async def test_mirror_promotion_is_refused_without_force_if_a_groups_offsets_were_not_copied(
     clusters: Clusters,
 ) -> None:
-    client, copy = clusters.client, PREFIX + "orders"
+    client = clusters.client
+    copy = PREFIX + "orders"
     await client.admin.create_topic("orders", partitions=1)
     mirror = Mirror(SourceWithInvalidGroup(client), client, MirrorOptions([copy], interval_s=0.1), lambda _: None)
     running = asyncio.create_task(mirror.run())

@@ -89,7 +89,8 @@ def test_turning_a_topic_into_a_mirror_fails_as_not_ready_while_a_transaction_is
 def test_aborting_an_empty_transaction_writes_no_marker_to_a_topic_demoted_to_a_mirror() -> None:
     async def scenario(client: Client) -> None:
         await client.admin.create_topic(TOPIC, partitions=1)
-        cluster, begin = Destination(client), transactions_pb2.BeginTransactionRequest(id="till")
+        cluster = Destination(client)
+        begin = transactions_pb2.BeginTransactionRequest(id="till")
         begun = await cluster.write(rpc_methods.BEGIN_TRANSACTION, begin)
         transaction = {"id": "till", "producer_id": begun.producer_id, "producer_epoch": begun.producer_epoch}
         enlist = transactions_pb2.EnlistRequest(transaction=transaction, partitions=[{"topic": TOPIC}])

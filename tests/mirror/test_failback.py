@@ -105,7 +105,9 @@ async def command(*arguments: str | Path, answers: Sequence[str] = ()) -> tuple[
 async def test_repeated_mirror_failbacks_keep_all_records_without_recreating_the_topics(
     pair: Pair, tmp_path: Path
 ) -> None:
-    expected, old, new = [b"a", b"b", b"c"], pair.east, pair.west
+    expected = [b"a", b"b", b"c"]
+    old = pair.east
+    new = pair.west
     ids = [(await client.admin.describe_topic(TOPIC)).topic_id for client in (old, new)]
     for number in range(3):
         expected.append(b"%d" % number)
@@ -178,7 +180,8 @@ async def test_mirror_failback_deletes_nothing_if_diverged_records_cannot_be_sav
 
 
 async def test_failback_command_saves_diverged_records_for_replay(pair: Pair, tmp_path: Path) -> None:
-    east, west = pair.east, pair.west
+    east = pair.east
+    west = pair.west
     async with east.producer(TOPIC) as producer:
         await producer.send(b"\xff", b"key", 1, [("trace", b"\xfe")], 1_700_000_000_000)
     await write(west, b"other", partition=1)

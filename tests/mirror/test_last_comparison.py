@@ -19,7 +19,8 @@ from tests.support.protocols.simulated import FrontEndCluster, front_end_cluster
 
 pytestmark = pytest.mark.extended
 
-OLD, NEW = Finding(Kind.POLICIES, "a policy is missing"), Finding(Kind.BINDINGS, "a binding is missing", COPY)
+OLD = Finding(Kind.POLICIES, "a policy is missing")
+NEW = Finding(Kind.BINDINGS, "a binding is missing", COPY)
 
 
 async def report(cluster: FrontEndCluster, *reports: Finding | None) -> None:

@@ -78,7 +78,8 @@ def test_consumers_and_queue_groups_skip_huge_offset_gaps_in_a_mirror() -> None:
 
 def test_mirror_topic_accepts_writes_only_from_the_mirror_until_promoted_then_only_from_clients() -> None:
     async def scenario(client: Client) -> None:
-        topic, destination = await mirrored_topic(client, records_at(1, end=3)), Destination(client)
+        topic = await mirrored_topic(client, records_at(1, end=3))
+        destination = Destination(client)
         with pytest.raises(UnexpectedOffset):
             await destination.append(topic, 0, Append(0, 3), 3)
         with pytest.raises(TopicReadOnly):
@@ -332,7 +333,8 @@ def test_running_mirror_stops_with_an_error_when_its_source_topic_is_recreated()
 )
 def test_mirror_detects_a_truncated_source_log_even_after_new_records_refilled_it(written: int, finding) -> None:
     async def scenario(client: Client) -> None:
-        topic, source = await mirrored_topic(client, records_at(0, 1, end=3)), RaftmqSource(client)
+        topic = await mirrored_topic(client, records_at(0, 1, end=3))
+        source = RaftmqSource(client)
         await client.admin.create_topic(TOPIC, partitions=1)
         await write(client, *[b"other"] * written)
         (source_topic,) = await source.topics(TOPIC.__eq__)
@@ -343,7 +345,8 @@ def test_mirror_detects_a_truncated_source_log_even_after_new_records_refilled_i
 
 
 def test_mirror_retries_an_append_rejected_by_stale_metadata(monkeypatch: pytest.MonkeyPatch) -> None:
-    append, rejections = Destination.append, [MirrorFenced("the node does not know the failback yet")]
+    append = Destination.append
+    rejections = [MirrorFenced("the node does not know the failback yet")]
 
     async def reject_once(*arguments: Any) -> None:
         if rejections:

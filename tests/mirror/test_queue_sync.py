@@ -160,7 +160,8 @@ def test_mirror_copies_only_the_parts_of_a_queues_ack_state_that_changed(monkeyp
         await create_queue(client, 4 * WIDTH + 10)
         await catch_up(client)
         await work(client, lambda at: kept.get(at, "ack"))
-        queue, written = await copier(client), before_writes(monkeypatch, do_nothing)
+        queue = await copier(client)
+        written = before_writes(monkeypatch, do_nothing)
         for _ in range(2):
             assert await remaining(queue) == Differences()
             assert [one.first_offset for one in written] == [0, 3 * WIDTH, 4 * WIDTH]

@@ -32,7 +32,9 @@ from tests.support.mirrors import differences, mirroring
 
 pytestmark = [pytest.mark.integration, pytest.mark.asyncio(loop_scope="module")]
 
-VHOST, ORDERS, SHOP = "live", "live~orders", "live~shop"
+VHOST = "live"
+ORDERS = "live~orders"
+SHOP = "live~shop"
 
 
 @dataclass
@@ -76,7 +78,8 @@ async def exported(client: Client, include: Sequence[str] = ()) -> dict[str, Any
 
 
 async def test_exchange_routes_publishes_to_its_queue_after_a_mirror_failover_and_after_a_failback(pair: Pair) -> None:
-    east, west = pair.east, pair.west
+    east = pair.east
+    west = pair.west
     await east.exchanges.declare("live~z-unrouted", "headers")
     await east.exchanges.declare("live~a-front", "direct", alternate="live~z-unrouted")
     await east.exchanges.bind("live~a-front", to_exchange=SHOP, routing_key="order.paid")
@@ -115,7 +118,8 @@ async def test_mirror_copies_changes_and_deletions_of_exchanges_bindings_and_pol
 
 
 async def test_definitions_deleted_while_the_mirror_was_stopped_are_reported(pair: Pair) -> None:
-    east, west = pair.east, pair.west
+    east = pair.east
+    west = pair.west
     await east.admin.create_virtual_host("former")
     await east.exchanges.declare("live~old", "fanout")
     async with mirroring(east, west):
@@ -147,7 +151,9 @@ async def test_partial_mirror_copies_only_the_exchanges_that_route_to_its_topics
 
 
 async def test_mirror_preserves_stream_policies_and_consistent_hash_routing(pair: Pair) -> None:
-    east, west, stream = pair.east, pair.west, "live~log"
+    east = pair.east
+    west = pair.west
+    stream = "live~log"
     label = Declaration("log", arguments={"x-queue-type": "stream"}).label
     await east.admin.create_topic(stream, partitions=1, amqp_settings=label)
     await east.policies.set("week", "^log$", {"max-age": "7D"}, vhost=VHOST)
@@ -167,7 +173,8 @@ async def test_mirror_preserves_stream_policies_and_consistent_hash_routing(pair
 
 
 async def test_unmirrored_delayed_messages_are_reported_as_a_difference(pair: Pair) -> None:
-    east, holding = pair.east, "live~raftmq.delayed"
+    east = pair.east
+    holding = "live~raftmq.delayed"
     await east.exchanges.declare("live~later", "fanout", label='{"arguments": {"x-delayed-type": "fanout"}}')
     await east.exchanges.bind("live~later", topic=ORDERS)
     async with mirroring(east, pair.west, ORDERS):
@@ -206,8 +213,10 @@ async def test_mirror_promotion_is_refused_until_policy_and_exchange_differences
 
 
 async def test_mirror_copies_acls_and_quotas_only_on_request(pair: Pair) -> None:
-    east, kinds = Connection(pair.east), (Kind.ACLS, Kind.QUOTAS)
-    read, write = rules_pb2.ACCESS_OPERATION_READ, rules_pb2.ACCESS_OPERATION_WRITE
+    east = Connection(pair.east)
+    kinds = (Kind.ACLS, Kind.QUOTAS)
+    read = rules_pb2.ACCESS_OPERATION_READ
+    write = rules_pb2.ACCESS_OPERATION_WRITE
     rule = {"user": "shop", "resource": rules_pb2.RESOURCE_KIND_TOPIC, "name": "*"}
     await east.write(rpc_methods.ADD_RULES, rules_pb2.AddRulesRequest(rules=[{**rule, "allow": [read, write]}]))
     quota = admin_pb2.SetQuotaRequest(quota={"client_id": "shop", "requests_per_s": 5})
@@ -224,7 +233,8 @@ async def test_mirror_copies_acls_and_quotas_only_on_request(pair: Pair) -> None
 
 
 async def test_mirror_accepts_a_record_of_the_largest_amqp_message(pair: Pair) -> None:
-    destination, value = Destination(pair.east), os.urandom(16 * 1024 * 1024)
+    destination = Destination(pair.east)
+    value = os.urandom(16 * 1024 * 1024)
     await destination.create(SourceTopic("live~scans", "a test", 1, {}), 0)
     (append,) = pack(Slice(1, [0], [encode_record(None, value)]), 0)
     await destination.append(await pair.east.admin.describe_topic("live~scans"), 0, append, 1)

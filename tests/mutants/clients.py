@@ -50,7 +50,8 @@ def window_taken_back_in_reverse(patch: Patch) -> None:
     """Batches that must be sent again are queued the wrong way round."""
 
     def take_back(self: PartitionSender) -> None:
-        window, self._window = self._window, []
+        window = self._window
+        self._window = []
         for batch in window:
             self._sealed.appendleft(batch)
 

@@ -174,7 +174,8 @@ def applied_before_committed(patch: Patch) -> None:
     @instead(patch, Replica, "_apply")
     def applying(apply: Any, self: Replica, outbox: RoundOutput) -> None:
         core = self.node._core
-        committed, core.commit_index = core.commit_index, core.log.last
+        committed = core.commit_index
+        core.commit_index = core.log.last
         try:
             apply(self, outbox)
         finally:

@@ -276,7 +276,8 @@ def only_one_lease_of_several(patch: Patch) -> None:
     async def publishing(publish: Any, self: GroupCalls, request: PublishRequest) -> Any:
         first = request.acks.tokens[0].lease
         kept = [at for at, token in enumerate(request.acks.tokens) if token.lease == first]
-        tokens, keys = [request.acks.tokens[at] for at in kept], request.acks.processed_keys
+        tokens = [request.acks.tokens[at] for at in kept]
+        keys = request.acks.processed_keys
         acks = replace(request.acks, tokens=tokens, processed_keys=[keys[at] for at in kept] if keys else ())
         return await publish(self, replace(request, acks=acks))
 
@@ -288,7 +289,8 @@ def work_done_before_not_acknowledged(patch: Patch) -> None:
     @instead(patch, GroupCalls, "publish")
     async def publishing(publish: Any, self: GroupCalls, request: PublishRequest) -> Any:
         assert self.state is not None
-        tokens, processed = request.acks.tokens, self.state.processed
+        tokens = request.acks.tokens
+        processed = self.state.processed
         found = [(at, processed.get(key)) for at, key in enumerate(request.acks.processed_keys)]
         known = [at for at, entry in found if entry is not None and entry.offset != tokens[at].offset]
         return known or await publish(self, request)
@@ -480,7 +482,8 @@ def key_run_goes_on_after_failure(patch: Patch) -> None:
     """A worker hands on the next message of a key, whatever became of the one before."""
 
     def leaving(self: QueueMessage) -> None:
-        run, self._key_run = self._key_run, None
+        run = self._key_run
+        self._key_run = None
         if run is not None:
             run.go_on()
 

@@ -157,7 +157,8 @@ def duplicate_answered_at_once(patch: Patch) -> None:
         original = duplicate.original
         assert original is not None
         pending = self._pending_ack(append, original.log_index, original.base_offset, now, original.wall_ms)
-        pending.term, pending.duplicate = original.term, True
+        pending.term = original.term
+        pending.duplicate = True
         pending.end(self._ack(pending, now))
 
     patch.setattr(PartitionLeader, "_await_original", waiting)

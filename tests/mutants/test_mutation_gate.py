@@ -74,7 +74,8 @@ def test_cached_mutant_results_are_reused_only_for_the_same_code(tmp_path: Path)
 def test_mutation_test_cache_key_changes_only_for_the_mutants_that_use_an_edited_helper(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    mutant, other = all_mutants()["skip-deduplication"], all_mutants()["deleted-replicas-stay"]
+    mutant = all_mutants()["skip-deduplication"]
+    other = all_mutants()["deleted-replicas-stay"]
     before = mutant.digest, other.digest
 
     def _decide(patch: object, deciding: object) -> None:

@@ -9,7 +9,8 @@ from raftmq.node.tiering.bucket import Bucket
 from tests.mutants.table import Patch, mutant, rewrite
 
 AREA = "tiering"
-TOPIC, QUEUE = "tests/node/tiering/test_tiered_topic.py", "tests/node/tiering/test_tiered_queue.py"
+TOPIC = "tests/node/tiering/test_tiered_topic.py"
+QUEUE = "tests/node/tiering/test_tiered_queue.py"
 DELETION = "tests/node/tiering/test_deletion.py"
 
 

@@ -168,7 +168,8 @@ def election_timeouts_alike(patch: Patch) -> None:
     """All replicas wait equally long before they ask for votes, and so split them again and again."""
 
     def starting(self: Core, timeout: int) -> None:
-        self._timer_start, self._timer_length = self.now, timeout
+        self._timer_start = self.now
+        self._timer_length = timeout
 
     patch.setattr(Core, "_start_timer", starting)
 

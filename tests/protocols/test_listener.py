@@ -39,7 +39,8 @@ async def test_listener_at_its_connection_limit_closes_the_longest_idle_one_to_a
 
 
 async def test_connection_limit_without_idle_connections_rejects_and_warns_once() -> None:
-    registry, first = ConnectionRegistry[FakeConnection]("amqp", 1), FakeConnection()
+    registry = ConnectionRegistry[FakeConnection]("amqp", 1)
+    first = FakeConnection()
     assert registry.admit(first, "10.0.0.1")
     with capture_logs() as logged:
         for number in range(2, 100):

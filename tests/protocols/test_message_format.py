@@ -143,7 +143,8 @@ def receive_sqs(record: types_pb2.Record) -> Received:
 
 
 def _with_other_headers(body: bytes, key: bytes | None, values: dict[str, bytes]) -> Received:
-    headers, omitted = list(values.items()), []
+    headers = list(values.items())
+    omitted = []
     for one in json.loads(values.get(OTHER_HEADERS, "[]")):
         if "bytes" in one:
             omitted.append((one["name"], one["bytes"]))

@@ -65,7 +65,8 @@ def test_policy_applies_to_existing_and_new_amqp_queues_until_deleted(cluster: F
 
 @pytest.mark.parametrize("durable", [True, False])
 def test_overflow_policy_applies_to_a_publisher_on_another_node(cluster: FrontEndCluster, durable: bool) -> None:
-    queue, dead = f"full-{durable}", f"rejected-{durable}"
+    queue = f"full-{durable}"
+    dead = f"rejected-{durable}"
 
     async def scenario() -> None:
         async with cluster.grpc() as client, cluster.amqp(1) as owner, cluster.amqp(3) as amqp:
@@ -87,7 +88,8 @@ def test_overflow_policy_applies_to_a_publisher_on_another_node(cluster: FrontEn
 def test_full_quorum_queue_drops_its_oldest_message_even_if_overflow_is_set_to_reject_publish_dlx(
     cluster: FrontEndCluster, by_policy: bool
 ) -> None:
-    queue, limits = f"quorum-{by_policy}", {"max-length": 2, "overflow": "reject-publish-dlx"}
+    queue = f"quorum-{by_policy}"
+    limits = {"max-length": 2, "overflow": "reject-publish-dlx"}
 
     async def scenario() -> None:
         async with cluster.grpc() as client, cluster.amqp(1) as amqp:

@@ -83,8 +83,10 @@ def test_pipelined_kafka_produces_keep_their_order_while_awaiting_metadata(
     cluster: FrontEndCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def scenario() -> None:
-        leader, loop = await leader_of_new(cluster, "late"), asyncio.get_running_loop()
-        check, known_at = cluster.sim.assemblies[leader - 1].dispatcher.check, loop.time() + 0.15
+        leader = await leader_of_new(cluster, "late")
+        loop = asyncio.get_running_loop()
+        check = cluster.sim.assemblies[leader - 1].dispatcher.check
+        known_at = loop.time() + 0.15
 
         def not_yet(name: str, *arguments: object) -> None:
             if loop.time() < known_at:
@@ -131,7 +133,8 @@ async def test_append_cancelled_while_waiting_for_its_partition_does_not_block_l
             pass
 
     async with order.turn("orders", 0) as turn:
-        second, third = asyncio.create_task(take()), asyncio.create_task(take())
+        second = asyncio.create_task(take())
+        third = asyncio.create_task(take())
         await asyncio.sleep(0)
         if was_given:
             turn.end()

@@ -60,7 +60,8 @@ class Access:
         return self.may(needed.method, needed.request)
 
     def actions(self, vhost: VirtualHost, name: str, other: str) -> dict[str, bool]:
-        key, binding = vhost.broker_name(name), {"topic": vhost.broker_name(other)}
+        key = vhost.broker_name(name)
+        binding = {"topic": vhost.broker_name(other)}
         return {
             "declare": self.has(permissions.to_create(key, is_durable=True)),
             "delete": self.has(permissions.to_delete(key)),
@@ -104,7 +105,8 @@ def test_imported_acls_allow_the_same_actions_as_the_rabbitmq_permissions_and_no
 @pytest.mark.parametrize("pattern", ["^app_", "^app_x", "^app_x4", "^app_x40_", "^(app_|app@)", "^(app_|app)"])
 def test_imported_permission_prefix_does_not_match_escaped_queue_names(vhost: str, known: str, pattern: str) -> None:
     plan = planned(permissions=[permission("ann", vhost, *[pattern] * 3)], queues=[queue(known, vhost=vhost)])
-    access, matches = Access(plan), matcher(pattern)
+    access = Access(plan)
+    matches = matcher(pattern)
     for name in ("app@host", "app host", known):
         actions = access.actions(VHOSTS[vhost], name, name)
         actions["purge"] = access.has(permissions.to_purge(VHOSTS[vhost].broker_name(name)))
@@ -126,7 +128,8 @@ def test_second_rabbitmq_import_skips_acls_that_combined_with_earlier_ones_would
         limit_purging(plan, planned(permissions=[first]).users["ann"].rules.values())
         return plan
 
-    owner, reader = permission("ann", "/"), permission("ann", "live", "", "", ".*")
+    owner = permission("ann", "/")
+    reader = permission("ann", "live", "", "", ".*")
     withheld = after(owner, reader)
     assert not withheld.users["ann"].rules
     assert "permissions" in {what for what, _ in withheld.left_out}
@@ -187,7 +190,8 @@ def test_only_the_bare_wildcard_acl_matches_across_virtual_hosts(rule: str, matc
 
 
 def test_permission_pattern_expansion_agrees_with_regex_matching() -> None:
-    rng, complete = random.Random(1), 0
+    rng = random.Random(1)
+    complete = 0
     pieces = ["a", "b", "a", "é", ".", r"\.", "^", "^", "$", "|", "(", "(?:", ")", "?", "*", ".*", ".+", "[a]", "\\"]
     names = ["".join(letters) for length in (1, 2, 3) for letters in product("ab.é", repeat=length)]
     for _ in range(4_000):
@@ -198,10 +202,8 @@ def test_permission_pattern_expansion_agrees_with_regex_matching() -> None:
         except re.error:
             assert found == NameSet(is_complete=False), pattern
             continue
-        matched, expanded = (
-            {name for name in names if compiled.search(name.encode())},
-            {*filter(found.__contains__, names)},
-        )
+        matched = {name for name in names if compiled.search(name.encode())}
+        expanded = {*filter(found.__contains__, names)}
         assert expanded == matched if found.is_complete else expanded <= matched, pattern
         complete += found.is_complete
     assert complete > 300

@@ -115,7 +115,8 @@ def test_rabbitmq_import_reports_ignored_definition_keys_without_showing_their_v
         "parameters": [cap],
         "more": [{"name": "secret"}],
     }
-    definitions, vhosts = Definitions.model_validate(export), {"/": VirtualHost("/")}
+    definitions = Definitions.model_validate(export)
+    vhosts = {"/": VirtualHost("/")}
     parts = [*plans_of(definitions, vhosts), access_plan_of(definitions, vhosts, all_users=True)]
     found = named(left_out_of_file(definitions)).union(*(named(part.left_out) for part in parts))
     owners = "virtual host /", "queue q", "exchange x", "binding x -> q", "policy p", "policy cap"

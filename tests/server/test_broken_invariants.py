@@ -84,7 +84,8 @@ def test_failure_of_one_connection_does_not_stop_the_node(run, tmp_path, monkeyp
         break_invariant()
 
     async def scenario(node, client):
-        loop, reported = asyncio.get_running_loop(), asyncio.Queue()
+        loop = asyncio.get_running_loop()
+        reported = asyncio.Queue()
         handle = loop.get_exception_handler()
         loop.set_exception_handler(lambda *report: (handle(*report), reported.put_nowait(report[1]["exception"])))
 

@@ -54,7 +54,9 @@ class Steps(AsyncExitStack):
 
 async def test_http_requests_get_200_503_or_504_but_never_500_at_every_step_of_node_shutdown(tmp_path, monkeypatch):
     config = alone(tmp_path).node(1)
-    node, statuses, snapshots = Node(config, lambda: 0), [], []
+    node = Node(config, lambda: 0)
+    statuses = []
+    snapshots = []
 
     async def status_of(path, body):
         async with http.request("GET" if body is None else "POST", path, json=body) as response:

@@ -12,7 +12,10 @@ def fail_one_read(patch, store, fault, number):
 
     A listing is cut off at that object, or lacks its whole folder.
     """
-    get, list_objects, hits, reads = store.get, store.list, [], []
+    get = store.get
+    list_objects = store.list
+    hits = []
+    reads = []
 
     def strikes(what):
         reads.append(what)

@@ -60,7 +60,8 @@ class Scripted:
         else:
             paths = {"authorization": "auth?tenant=1", "token": "token", "userinfo": "userinfo"}
             endpoints = {f"{name}_endpoint": self.issuer + path for name, path in paths.items()}
-            status, body = 200, {"issuer": self.issuer} | endpoints | self.metadata
+            status = 200
+            body = {"issuer": self.issuer} | endpoints | self.metadata
         return web.json_response(body, status=status, headers={"Location": self.issuer})
 
 

@@ -42,14 +42,18 @@ class TracedCall:
 
 def _traced_call(frame: FrameType) -> TracedCall | None:
     """Return the record for a new frame, or None if the frame belongs to the simulator, a library or a test."""
-    file, function, depth = frame.f_code.co_filename, frame.f_code.co_qualname, 0
+    file = frame.f_code.co_filename
+    function = frame.f_code.co_qualname
+    depth = 0
     if file == "<string>" and frame.f_back is not None:  # a generated method counts for its caller's module
-        file, function = frame.f_back.f_code.co_filename, f"{type(frame.f_locals.get('self')).__name__} (generated)"
+        file = frame.f_back.f_code.co_filename
+        function = f"{type(frame.f_locals.get('self')).__name__} (generated)"
     if not is_production(file):
         return None
     caller = frame.f_back
     while caller is not None and not caller.f_code.co_filename.startswith(_SIMULATED):
-        caller, depth = caller.f_back, depth + 1
+        caller = caller.f_back
+        depth = depth + 1
     if caller is not None and caller.f_code.co_filename.startswith(_CHECKS):
         return None
     return TracedCall(file.removeprefix(_PACKAGE), function, depth)
@@ -65,7 +69,8 @@ def tracing() -> Iterator[list[TracedCall]]:
         if call is None:
             return None
         calls.append(call)
-        frame.f_trace_opcodes, frame.f_trace_lines = True, False
+        frame.f_trace_opcodes = True
+        frame.f_trace_lines = False
         return call.count
 
     before = sys.gettrace()
@@ -106,7 +111,8 @@ class LongestStep:
             return None
         file = frame.f_code.co_filename
         if file.startswith(_CHECKS):
-            self._is_checking, frame.f_trace_lines = True, False
+            self._is_checking = True
+            frame.f_trace_lines = False
             return self._on_check_event
         if not is_production(file):
             return None
@@ -124,7 +130,8 @@ class LongestStep:
             self._depth -= 1
             if not self._depth:
                 if self._current > self.lines:
-                    self.lines, self.function = self._current, frame.f_code.co_qualname
+                    self.lines = self._current
+                    self.function = frame.f_code.co_qualname
                 self._current = 0
         return self._on_event
 
@@ -132,7 +139,8 @@ class LongestStep:
 @contextmanager
 def longest_step() -> Iterator[LongestStep]:
     """Measure the longest uninterrupted run of production code during a block."""
-    longest, before = LongestStep(), sys.gettrace()
+    longest = LongestStep()
+    before = sys.gettrace()
     sys.settrace(longest.on_call)
     try:
         yield longest

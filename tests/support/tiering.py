@@ -14,7 +14,8 @@ from raftmq.testing.sim.world.cluster import SimCluster
 T = TypeVar("T")
 
 VALUES = [b"%0200d" % number for number in range(30)]
-DELAY_S, SWEEP_S = 8, 1
+DELAY_S = 8
+SWEEP_S = 1
 CONFIG = TieredStorage(
     url="s3://sim", segment_bytes=1_000, delete_delay_ms=DELAY_S * 1000, sweep_interval_ms=SWEEP_S * 1000
 )
@@ -22,7 +23,9 @@ CONFIG = TieredStorage(
 
 def new_cluster(nodes: int = 3, config: TieredStorage | None = CONFIG, processes: int = 1) -> SimCluster:
     plan = Plan(1, nodes, min(nodes, 3), 100, 1_000)
-    plan.tail_bytes, plan.bucket, plan.processes = 0, config, processes
+    plan.tail_bytes = 0
+    plan.bucket = config
+    plan.processes = processes
     return SimCluster(plan)
 
 
@@ -30,7 +33,9 @@ class TieredCluster:
     """Its topic has one partition, and keeps 500 bytes on the disks."""
 
     def __init__(self, cluster: SimCluster, topic: str = "t") -> None:
-        self.cluster, self.store, self.topic = cluster, cluster.bucket, topic
+        self.cluster = cluster
+        self.store = cluster.bucket
+        self.topic = topic
         cluster.start()
         self.process, self.client = cluster.client()
         self.wait(4)

@@ -87,7 +87,8 @@ class _ReadyCallbacks(deque[Any]):
 @contextmanager
 def bounded_work(cluster: SimCluster) -> Iterator[WorkBounds]:
     """Check the callbacks and passes of the cluster's running nodes during a block."""
-    bounds, before = WorkBounds(), sys.getprofile()
+    bounds = WorkBounds()
+    before = sys.getprofile()
     for node in cluster.nodes.values():
         if (process := node.process) is not None:
             process.loop._ready = _ReadyCallbacks(process.loop._ready, bounds)

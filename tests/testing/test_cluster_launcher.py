@@ -13,7 +13,8 @@ from tests.support.messages import message
 
 
 def test_free_ports_are_different_and_are_not_given_twice() -> None:
-    first, second = free_ports(20), free_ports(20)
+    first = free_ports(20)
+    second = free_ports(20)
     assert len({*first, *second}) == 40
 
 

@@ -129,7 +129,8 @@ def leaks(new: Sequence[Census], old: Sequence[Census]) -> list[str]:
     """
     found = []
     for place in sorted({place for census in old for place in census.counts}):
-        before, after = [census.counts[place] for census in new], [census.counts[place] for census in old]
+        before = [census.counts[place] for census in new]
+        after = [census.counts[place] for census in old]
         limit = CACHES.get(place, LIMITS.get(place))
         if sum(after) > sum(before) if limit is None else max(after) > limit:
             found.append(f"{place}: the nodes held {before} when new, and now hold {after}")

@@ -28,8 +28,15 @@ from tests.support.protocols.simulated import NODES, FrontEndCluster
 
 MARK = "fleeting"
 """Part of every name and value that must not outlive its visit."""
-EVENTS, JOBS, TABLE, ORDERS, TICKETS, ROUTES = "events", "jobs", "table", "orders", "tickets.fifo", "routes"
-WORKERS, READERS, REPLIES = "workers", "readers", "replies"
+EVENTS = "events"
+JOBS = "jobs"
+TABLE = "table"
+ORDERS = "orders"
+TICKETS = "tickets.fifo"
+ROUTES = "routes"
+WORKERS = "workers"
+READERS = "readers"
+REPLIES = "replies"
 HOUR_MS = 3_600_000
 DAY_MS = 24 * HOUR_MS
 UNUSED_MS = 3_000

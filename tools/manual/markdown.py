@@ -67,12 +67,14 @@ def from_github(text: str) -> str:
         if not is_in_code and (marker := _LIST_MARKER.match(line)):
             if has_blocks and lines[-1]:
                 lines.append("")
-            indent, has_blocks = len(marker[0]), False
+            indent = len(marker[0])
+            has_blocks = False
         elif indent and line.startswith(" " * indent):
             has_blocks = has_blocks or not lines[-1]
             line = "    " + line[indent:]
         elif line:
-            indent, has_blocks = 0, False
+            indent = 0
+            has_blocks = False
         if line.lstrip().startswith("```"):
             is_in_code = not is_in_code
         elif not is_in_code and line.startswith("|"):

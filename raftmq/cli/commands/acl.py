@@ -226,7 +226,8 @@ async def check(
     as_json: JsonOption = False,
 ) -> None:
     """Check whether a user is allowed to perform operations. Exits with code 1 if any of them is denied."""
-    named, words = resources.named(), _operations(operation)
+    named = resources.named()
+    words = _operations(operation)
     async with target.look_up() as client:
         found = await client.admin.list_rules(user)
     answers = [

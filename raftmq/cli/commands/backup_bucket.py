@@ -23,7 +23,9 @@ if TYPE_CHECKING:
     from raftmq.node.backup.bucket.continuous import Taken
     from raftmq.node.backup.bucket.layout import Point
 
-_SECOND_MS, _HOUR_MS, _CENTURY_MS = 1_000, 3_600_000, 36_500 * 86_400_000
+_SECOND_MS = 1_000
+_HOUR_MS = 3_600_000
+_CENTURY_MS = 36_500 * 86_400_000
 
 
 @dataclass(frozen=True)
@@ -85,7 +87,8 @@ async def back_up(target: Target, location: str, options: BucketOptions, *, as_j
     if is_backup(Path(location.removeprefix("file://"))):
         raise CommandError(f"{location} holds a single backup: choose another directory", code=ExitCode.USAGE)
     with command_errors(), ExitStack() as stack:
-        key, store = read_key(options.key_file), open_bucket(location, create=True)
+        key = read_key(options.key_file)
+        store = open_bucket(location, create=True)
         await probe(store, write=True, must_delete=options.keep_ms is not None)
         minutes, rest_ms = divmod(options.keep_ms or 0, 60_000)
         if 0 < minutes * 60_000 < _HOUR_MS and not rest_ms and options.full_every_ms is None:
@@ -125,7 +128,8 @@ async def back_up(target: Target, location: str, options: BucketOptions, *, as_j
 
 
 def _report(taken: Taken, url: str, *, as_json: bool) -> None:
-    manifest, point = taken.manifest, taken.point
+    manifest = taken.manifest
+    point = taken.point
     if as_json:
         sizes = {"partition_count": len(manifest.files) - 1, "stored_bytes": taken.stored_bytes}
         missing = [asdict(one) for one in manifest.missing]

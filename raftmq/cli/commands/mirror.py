@@ -108,7 +108,8 @@ async def run_mirror(
     source.check()
     if include and not (source.from_raftmq and set(include) <= set(OPTIONS)):
         raise CommandError(f"--include needs --from-raftmq, and one of {', '.join(OPTIONS)}", code=ExitCode.USAGE)
-    options, warn = MirrorOptions(topics, exclude or (), replicas, interval, skip_deleted, include or ()), Warnings()
+    options = MirrorOptions(topics, exclude or (), replicas, interval, skip_deleted, include or ())
+    warn = Warnings()
     try:
         async with target.client() as client, source.connect(warn) as connected:
             mirror = Mirror(connected, client, options, warn)
@@ -126,7 +127,8 @@ async def run_mirror(
 async def _show_progress(mirror: Mirror) -> None:
     """Show a live table in a terminal, and otherwise print a line now and then."""
     pause_s = PROGRESS_S if output.console.is_terminal else LOG_PROGRESS_S
-    before, before_s = 0, time.monotonic()
+    before = 0
+    before_s = time.monotonic()
     with _live() as live:
         while True:
             await asyncio.sleep(pause_s)
@@ -136,7 +138,8 @@ async def _show_progress(mirror: Mirror) -> None:
             ]
             copied, lag, now_s = sum(row[2] for row in rows), sum(row[3] for row in rows), time.monotonic()
             rate = max(0, copied - before) / (now_s - before_s)
-            before, before_s = copied, now_s
+            before = copied
+            before_s = now_s
             summary = f"{output.plural(len(rows), 'topic')}: {copied:,} records copied, {rate:,.0f}/s, lag {lag:,}"
             if live is None:
                 output.say(summary)
@@ -211,7 +214,8 @@ async def _compare(
         if kind != ALL_KINDS and kind not in set(Kind):
             hint = f"the kinds are {', '.join(Kind)} and {ALL_KINDS}"
             raise CommandError(f"--accept does not know the kind '{kind}'", hint=hint, code=ExitCode.USAGE)
-    destination, names = Destination(client), await _mirrored(client, patterns)
+    destination = Destination(client)
+    names = await _mirrored(client, patterns)
     if not names:
         raise CommandError("this cluster has no mirrored topics", hint="'raftmq mirror run' creates them")
     if wait_s is None:

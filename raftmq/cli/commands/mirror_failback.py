@@ -56,7 +56,9 @@ def failback(
     given. If it is interrupted, run it again.
     """
     options = source.checked()
-    archive, planned, prepared = FileArchive(save_to), list[Descent](), list[Prepared]()
+    archive = FileArchive(save_to)
+    planned = list[Descent]()
+    prepared = list[Prepared]()
 
     @asynccontextmanager
     async def connected() -> AsyncIterator[Failback]:

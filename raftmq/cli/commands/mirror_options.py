@@ -127,9 +127,11 @@ def _source_error(error: RaftmqError, addresses: str) -> CommandError:
     options. The usual hints would name the destination's options.
     """
     if isinstance(error, Unauthenticated):
-        action, hint = "log in to", "check --source-user, --source-password-file and --source-tls"
+        action = "log in to"
+        hint = "check --source-user, --source-password-file and --source-tls"
     else:
-        action, hint = "connect to", "check --from-raftmq, and --source-tls if the source uses TLS"
+        action = "connect to"
+        hint = "check --from-raftmq, and --source-tls if the source uses TLS"
     return CommandError(
         f"cannot {action} the source cluster at {addresses}: {error}", hint=hint, code=explain(error).code
     )

@@ -152,12 +152,14 @@ async def _groups(sources: list[Path], reading: ReadOptions, *, steady: bool) ->
         for line in chunk:
             if group and (len(group) == GROUP_LINES_MAX or size + len(line) > GROUP_BYTES_MAX):
                 yield group
-                group, size = [], 0
+                group = []
+                size = 0
             group.append(line)
             size += len(line)
         if group and not steady:
             yield group
-            group, size = [], 0
+            group = []
+            size = 0
     if group:
         yield group
 

@@ -280,7 +280,8 @@ async def describe(target: Target, name: TopicArgument, group: GroupArgument, as
     if declared is not None:
         output.say(f"declared as {in_words(declared)}")
     if policies := " and ".join(filter(None, (described.policy, described.operator_policy))):
-        own, effective = asdict(described.settings), asdict(described.effective_settings or described.settings)
+        own = asdict(described.settings)
+        effective = asdict(described.effective_settings or described.settings)
         changes = QUEUE_GROUP_SETTINGS.words({key: value for key, value in effective.items() if value != own[key]})
         output.say(f"policy {policies} applies{': ' if changes else ''}{' '.join(changes)}")
 
@@ -380,7 +381,8 @@ async def redrive(
         time_option(text, option)  # validate the time before contacting the cluster
     async with target.client() as client:
         now = now_of(client)
-        after, before = time_option(parked_after, "", now=now), time_option(parked_before, "", now=now)
+        after = time_option(parked_after, "", now=now)
+        before = time_option(parked_before, "", now=now)
         results = await client.queues.redrive(
             name,
             group,

@@ -185,7 +185,8 @@ class LeasedMessages:
         """Acknowledge, release, retry or dead-letter the messages, and report any duplicates among the deduplication
         `keys`.
         """
-        known, processed = self.decoded(), [bytes_of(key) for key in keys]
+        known = self.decoded()
+        processed = [bytes_of(key) for key in keys]
         async with target.client() as client:
             settled = await client.queues.settle(
                 self.name,

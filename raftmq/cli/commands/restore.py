@@ -94,7 +94,8 @@ def restore(
             "it needs the --point that the first host printed, because all hosts must restore the same restore point",
             param_hint="--restore-id",
         )
-    cluster, selection = load(config), TopicSelection(only or (), excepted or ())
+    cluster = load(config)
+    selection = TopicSelection(only or (), excepted or ())
     if tiered_objects:
         _repair_tier(cluster, location, selection, as_json=as_json)
         return
@@ -227,7 +228,8 @@ def _retained(backup: Backup) -> Iterator[str]:
 
 def _expiring(backup: Backup) -> Iterator[str]:
     """Yield notices of how long queues with a message TTL keep their restored messages."""
-    image, topics = backup.metadata.image, dict[int, list[str]]()
+    image = backup.metadata.image
+    topics = dict[int, list[str]]()
     for topic in {held.topic.name: held.topic for held in backup.partitions}.values():
         for ttl_ms in {group.settings.message_ttl_ms for group in image.queue_groups_of(topic.topic_id)} - {0}:
             topics.setdefault(ttl_ms, []).append(topic.name)

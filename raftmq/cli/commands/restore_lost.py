@@ -59,7 +59,8 @@ def restore_lost(
         opened = opening.pop_all()
 
     async def offer() -> None:
-        restored, entries = 0, read_entries(local.directory, held[topic, partition])
+        restored = 0
+        entries = read_entries(local.directory, held[topic, partition])
         with command_errors(), opened:
             async with target.during_outage() as client:
                 for copies in newest_first(entries, range(first, last + 1), scratch):

@@ -114,7 +114,8 @@ async def create(
     as_json: JsonOption = False,
 ) -> None:
     """Create a topic, and wait until each of its partitions has a leader."""
-    groups, done = dict.fromkeys(queue or (), QueueSettings()), "there is" if exist_ok else "created"
+    groups = dict.fromkeys(queue or (), QueueSettings())
+    done = "there is" if exist_ok else "created"
     async with target.client() as client:
         if "," in name:
             wanted = [NewTopic(one, partitions, replicas, changes, groups) for one in name.split(",")]

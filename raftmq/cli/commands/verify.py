@@ -54,7 +54,8 @@ def verify(
     from raftmq.node.io_interfaces import StorageRefused
     from raftmq.node.storage.verify import verify as check
 
-    path, named = Path(directory), BackupLocation(directory, at, point, key_file, scratch)
+    path = Path(directory)
+    named = BackupLocation(directory, at, point, key_file, scratch)
     if named.needs_bucket or is_bucket(directory) or is_backup(path):
         with named.opened() as local:
             backup.verify(local, as_json=as_json)

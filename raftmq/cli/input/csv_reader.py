@@ -118,7 +118,8 @@ class CsvTable:
         if title := above.strip(f"{self._layout.delimiter} \r\n"):
             self._note(f"the header is line {self._layout.skipped + 1}; skipping the text above it: {title[:60]!r}")
         found = []
-        head, self._head = self._head[self._layout.skipped :], []
+        head = self._head[self._layout.skipped :]
+        self._head = []
         self._line = self._layout.skipped
         for text in head:
             self._line += 1
@@ -140,11 +141,13 @@ class CsvTable:
         """
         assert self._layout is not None
         assert self._columns is not None
-        delimiter, first = self._layout.delimiter, self._line - len(self._undecided) + 1
+        delimiter = self._layout.delimiter
+        first = self._line - len(self._undecided) + 1
         quoting = quoting_of(self._undecided, delimiter, len(self._columns) + self._nameless, final=final)
         if quoting is None:
             return []
-        held, self._undecided = self._undecided, []
+        held = self._undecided
+        self._undecided = []
         if quoting == "auto" and not self._unquoted_at and f'{delimiter}"' in delimiter + held[0]:
             self._unquoted_at = first
             self._note(f"removing the quotes around fields, first in line {first}; use --quoting none to keep them")
@@ -192,7 +195,8 @@ class CsvTable:
             )
             raise RowError(f"{reason}{self._since() if self._begun else ''}{hint}") from None
         is_one_line = not self._begun
-        self._begun, self._begun_size = [], 0
+        self._begun = []
+        self._begun_size = 0
         if self._columns is not None and len(fields) == len(self._columns) and any(fields):
             return [dict(zip(self._columns, fields, strict=True))]
         if not fields or (is_one_line and not self._exact and self._is_empty(text)):

@@ -152,7 +152,8 @@ class Lines:
             self._head += chunk
             if not self._begin(final=False):
                 return
-            chunk, self._head = self._head, b""
+            chunk = self._head
+            self._head = b""
         yield from self._cut(chunk, final=False)
 
     def end(self) -> Iterator[list[bytes]]:
@@ -169,7 +170,8 @@ class Lines:
 
     def _begin(self, *, final: bool) -> bool:
         """Find out the encoding, and remove the byte order mark. Returns False if that needs more bytes."""
-        reading, head = self._reading, self._head
+        reading = self._reading
+        head = self._head
         if reading.exact and reading.encoding is None:
             self._begun = True
             return True
@@ -191,7 +193,8 @@ class Lines:
             if is_meant is None:
                 return False
             if not is_meant:
-                mark, codec = b"", ""
+                mark = b""
+                codec = ""
         if mark and reading.encoding is None and not (reading.is_text and mark == UTF8_MARK):
             kept = "" if reading.is_text else "; --exact leaves every byte as it is"
             self._note(f"read as {codec.upper()}, as its byte order mark says{kept}")

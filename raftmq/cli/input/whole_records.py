@@ -61,7 +61,8 @@ def parse(line: bytes) -> WholeRecord:
 
 
 def _bytes(fields: dict[str, Any], name: str) -> bytes | None:
-    text, encoded = fields.get(name), fields.get(f"{name}_base64")
+    text = fields.get(name)
+    encoded = fields.get(f"{name}_base64")
     try:
         if encoded is not None:
             return base64.b64decode(encoded, validate=True)

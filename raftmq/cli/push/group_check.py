@@ -39,7 +39,9 @@ def missing_group(topic: str, group: str) -> CommandError:
 
 def retry_span_ms(group: QueueGroupDescription) -> int:
     """Return the time from a message's first failure to its last, up to SHORT_RETRIES_MS, or -1 if it has no last."""
-    settings, backoff, span_ms = group.effective_settings or group.settings, backoff_of(group), 0
+    settings = group.effective_settings or group.settings
+    backoff = backoff_of(group)
+    span_ms = 0
     attempts = min(filter(None, (settings.attempts_max, settings.deliveries_max)), default=0)
     for failures in range(1, attempts):
         if (span_ms := span_ms + backoff.backoff_ms(failures, 0)) >= SHORT_RETRIES_MS:

@@ -47,7 +47,8 @@ class SecretFile(ABC):
         """Reread the file, so that secrets can be rotated. While it is invalid, the previous ones stay in use."""
         try:
             if self._can_change:
-                self._secrets, self._problem = self._read(), ""
+                self._secrets = self._read()
+                self._problem = ""
         except ValueError as error:
             if str(error) != self._problem:
                 self._problem = str(error)

@@ -6,7 +6,8 @@ import asyncio
 import math
 from contextlib import suppress
 
-INTERVAL_S_MIN, INTERVAL_S_MAX = 0.002, 30.0
+INTERVAL_S_MIN = 0.002
+INTERVAL_S_MAX = 30.0
 FIRST_INTERVAL_S = 0.02
 RECOVERY = 0.95
 
@@ -47,8 +48,10 @@ class Throttle:
         now = self._loop.time()
         if started_at > self._slowed_at:
             longer_s = min(2 * self._gap_s or FIRST_INTERVAL_S, INTERVAL_S_MAX)
-            self._interval_s, self._pause_s = self._interval_s if self._pause_s else longer_s, longer_s
-            self._slowed_at, self._successes = now, 0
+            self._interval_s = self._interval_s if self._pause_s else longer_s
+            self._pause_s = longer_s
+            self._slowed_at = now
+            self._successes = 0
         self._paused_until = max(self._paused_until, now + max(wait_s, self._gap_s))
 
     @property

@@ -40,7 +40,9 @@ class Backoff:
     """Computes a queue group's retry delays in the worker, because a delay in a Retry request replaces the backoff."""
 
     def __init__(self, client: Client, topic: str, group: str) -> None:
-        self._client, self._topic, self._group = client, topic, group
+        self._client = client
+        self._topic = topic
+        self._group = group
         self._settings = QueueSettings()
         self._expires = -math.inf
         self._looking_up = asyncio.Lock()
@@ -119,7 +121,8 @@ class Pusher:
 
     async def _post_when_accepted(self, message: QueueMessage) -> Result | None:
         """Post a message, and repeat that while the receiver is overloaded. Return None if the worker stops first."""
-        pauses_s, not_before = iter(GATEWAY_PAUSES_S), -math.inf
+        pauses_s = iter(GATEWAY_PAUSES_S)
+        not_before = -math.inf
         while (started_at := await self._throttle.turn(not_before)) is not None:
             headers = headers_of(message, self.secrets.current(), int(time.time()), self.content_type)
             if self.authorization is not None:
@@ -149,7 +152,8 @@ class RateLimitedLog(logging.Handler):
 
     def emit(self, record: logging.LogRecord) -> None:
         if (now := self._clock()) >= self._minute_ends:
-            self._minute_ends, self._lines = now + 60, 0
+            self._minute_ends = now + 60
+            self._lines = 0
         self._lines += 1
         if self._lines <= LINES_PER_MINUTE:
             output.notice(record.getMessage())

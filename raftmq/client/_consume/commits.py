@@ -368,10 +368,12 @@ class Commits:
         If `only_advances` is False, the application chose the offsets. All are then sent, so that the coordinator
         rejects those that go backwards.
         """
-        beside, topic_ids = _of_each(metadata, offsets), {key: self._topic_ids.get(key, 0) for key in offsets}
+        beside = _of_each(metadata, offsets)
+        topic_ids = {key: self._topic_ids.get(key, 0) for key in offsets}
         # Read these before waiting for the lock. Afterwards, this consumer may be a new member that never read
         # `offsets`.
-        member_id, member_epoch = self._membership.member_id, self._membership.epoch
+        member_id = self._membership.member_id
+        member_epoch = self._membership.epoch
         async with self._one:
             wanted = dict(offsets)
             if only_advances:
@@ -477,7 +479,8 @@ async def commit_outside(
     If the whole request fails, this raises GroupNotEmpty, InvalidArgument, or the last error after the timeout.
     Outcomes cover all attempts.
     """
-    topic_ids, offsets = topic_ids_of(offsets), offsets_of(offsets)
+    topic_ids = topic_ids_of(offsets)
+    offsets = offsets_of(offsets)
     expect_offsets_of(metadata, offsets)
     beside = _of_each(metadata, offsets)
     request = groups_pb2.CommitOffsetsRequest(
@@ -573,7 +576,8 @@ def _to_commit(
     """Convert the offsets to protobuf messages, sorted by partition. Raises InvalidArgument for an invalid offset."""
     found: list[groups_pb2.OffsetToCommit] = []
     for (topic, number), offset in sorted(offsets.items()):
-        text, topic_id = beside.get((topic, number), ""), topic_ids.get((topic, number), 0)
+        text = beside.get((topic, number), "")
+        topic_id = topic_ids.get((topic, number), 0)
         if isinstance(offset, int) and offset < 0:
             raise InvalidArgument(f"{topic}/{number} at {offset}: offsets cannot be negative", field="offsets")
         make = groups_pb2.OffsetToCommit

@@ -376,9 +376,11 @@ class PartitionFetcher:
         if header.flags & FLAG_CONTROL:
             self._pass_over(next_offset)
             return None
-        low, high = self._fetch_offset, next_offset if self._end is None else min(next_offset, self._end)
+        low = self._fetch_offset
+        high = next_offset if self._end is None else min(next_offset, self._end)
         self._fetch_offset = max(low, next_offset)
-        first, end = bisect_left(offsets, low), bisect_left(offsets, high)
+        first = bisect_left(offsets, low)
+        end = bisect_left(offsets, high)
         if first >= end:
             return None
         records = make_rows(

@@ -231,7 +231,8 @@ class Membership:
         self._changed.set()
 
     def start(self) -> None:
-        self._has_ended, self._ended = False, 0.0
+        self._has_ended = False
+        self._ended = 0.0
         self._task = asyncio.create_task(self._run(), name=f"raftmq-member-{self._calls.group}")
 
     async def stop(self) -> None:
@@ -354,7 +355,8 @@ class Membership:
         )
         if self.epoch == 0:
             request.topics.extend(settings.topics)
-            request.rack, request.client_id = settings.rack, settings.client_id
+            request.rack = settings.rack
+            request.client_id = settings.client_id
             request.assignor = settings.assignor  # type: ignore[assignment]
             request.session_timeout.FromMilliseconds(settings.session_timeout_ms)
             request.rebalance_timeout.FromMilliseconds(settings.rebalance_timeout_ms)
@@ -371,7 +373,8 @@ class Membership:
             else:
                 self._rejoin()
             return
-        self._is_doubtful, self._blocked_s = False, 0.0
+        self._is_doubtful = False
+        self._blocked_s = 0.0
         self._renewed.set()
         self.epoch = response.member_epoch
         assigned = {(topic.topic, number): topic.topic_id for topic in response.assigned for number in topic.partitions}
@@ -394,7 +397,9 @@ class Membership:
         """Rejoin the consumer group under a new member id, and forget the old assignment, which other members may own
         by now.
         """
-        self.member_id, self.epoch, self._is_doubtful = self.new_id(), 0, False
+        self.member_id = self.new_id()
+        self.epoch = 0
+        self._is_doubtful = False
         self._forget()
 
     def _forget(self) -> None:
@@ -404,7 +409,8 @@ class Membership:
         self._owner._lose()
 
     def _log_reason(self) -> None:
-        session_ms, group = self._settings.session_timeout_ms, self._calls.group
+        session_ms = self._settings.session_timeout_ms
+        group = self._calls.group
         blocked_s = max(self._blocked_s, self._late_s(None))
         self._has_overslept = blocked_s * 1000 > session_ms
         if self._has_overslept:

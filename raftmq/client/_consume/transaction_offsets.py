@@ -47,5 +47,6 @@ class TransactionReads:
         for owned in self._read:
             assert owned.held is not None
             if not is_committed:
-                owned.done, owned.is_leaving = owned.held, True
+                owned.done = owned.held
+                owned.is_leaving = True
             owned.held = None

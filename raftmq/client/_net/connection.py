@@ -190,7 +190,8 @@ class NodeChannel:
             self._was_connected = True
             return timeout_ms
         loop = asyncio.get_running_loop()
-        began, limit_ms = loop.time(), min(timeout_ms, CONNECT_TIMEOUT_MS)
+        began = loop.time()
+        limit_ms = min(timeout_ms, CONNECT_TIMEOUT_MS)
         try:
             async with asyncio.timeout(limit_ms / 1000):
                 while state is not grpc.ChannelConnectivity.READY:
@@ -367,7 +368,8 @@ class NodeChannel:
 
     async def _measured(self, response: Awaitable[Response], load: Load) -> Response:
         loop = asyncio.get_running_loop()
-        began, sent = loop.time(), self._sent.in_flight
+        began = loop.time()
+        sent = self._sent.in_flight
         received = await response
         if load.sent:
             self._sent.carried(sent, loop.time() - began)
@@ -463,7 +465,8 @@ class ConnectionPool:
 
     async def close(self) -> None:
         self._closed = True
-        channels, self._channels = self._channels, {}
+        channels = self._channels
+        self._channels = {}
         if self._session is not None:
             await self._session.close()
         await asyncio.gather(*(channel.close() for channel in channels.values()))

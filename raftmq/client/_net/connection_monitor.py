@@ -76,7 +76,8 @@ class ThroughputEstimator:
         If the node was still running, the connection must be very slow.
         """
         if self.in_flight >= SMALL_BYTES:
-            self.bytes_per_s, self.is_known = float(FIRST_BYTES_PER_S), True
+            self.bytes_per_s = float(FIRST_BYTES_PER_S)
+            self.is_known = True
 
 
 QUIET_S = 5.0
@@ -173,7 +174,8 @@ class Link:
         self._stop_timer()
         if self._receives is not None:
             self._receives.close()
-        probe, self._probe_task = self._probe_task, None
+        probe = self._probe_task
+        self._probe_task = None
         if probe is not None and probe is not asyncio.current_task():
             probe.cancel()
             await asyncio.wait({probe})

@@ -294,7 +294,8 @@ def session_of(
 
 def _environment() -> tuple[str | None, Secret | None, Secret | None]:
     """Return the user, password and token from the environment."""
-    user, file = os.environ.get(USER_VARIABLE), os.environ.get(PASSWORD_FILE_VARIABLE)
+    user = os.environ.get(USER_VARIABLE)
+    file = os.environ.get(PASSWORD_FILE_VARIABLE)
     if not user:
         token_file = os.environ.get(TOKEN_FILE_VARIABLE)
         return None, None, SecretFile(Path(token_file)) if token_file else os.environ.get(TOKEN_VARIABLE) or None

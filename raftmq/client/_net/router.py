@@ -263,7 +263,8 @@ class MetadataCache:
 
     async def _refresh(self) -> None:
         errors: list[RaftmqError] = [Unavailable("no node is known", outcome=Outcome.NOT_APPLIED)]
-        loop, channels = asyncio.get_running_loop(), self.channels()
+        loop = asyncio.get_running_loop()
+        channels = self.channels()
         for timeout_ms in (QUICK_TIMEOUT_MS, REQUEST_TIMEOUT_MS):
             slow: list[NodeChannel] = []
             for channel in channels:
@@ -344,7 +345,8 @@ class Router:
         """Send a Produce request to the partition leader without retries, as a unary call or, if `stream` is set, on
         the shared stream. An error that indicates stale metadata triggers a refresh.
         """
-        topic, partition = request.topic, request.partition
+        topic = request.topic
+        partition = request.partition
         if not stream:
             return await self.to_partition(
                 topic,
@@ -442,7 +444,8 @@ class Router:
 
         Asking for one topic is much cheaper than a refresh, which fetches all.
         """
-        image, request = self.metadata.image, broker_pb2.GetMetadataRequest(topics=[topic])
+        image = self.metadata.image
+        request = broker_pb2.GetMetadataRequest(topics=[topic])
         with contextlib.suppress(RaftmqError, TimeoutError):
             async with asyncio.timeout(timeout_ms / 1000):
                 response = await self.to_any(

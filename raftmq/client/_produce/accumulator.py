@@ -161,7 +161,8 @@ class ProducerBatch:
     def _encode_plain(self) -> None:
         if self._values:
             self._records.append(encode_records(self._keys, self._values))
-            self._keys, self._values = [], []
+            self._keys = []
+            self._values = []
             self._last_timestamp_ms = 0
 
     def seal(self) -> None:
@@ -227,9 +228,14 @@ class ProducerBatch:
         self, records: list[types_pb2.Record], futures: list[asyncio.Future[RecordReceipt]], size: int
     ) -> ProducerBatch:
         part = ProducerBatch(self._settings, self._on_finished)
-        part.created, part.deadline, part._futures = self.created, self.deadline, futures
-        part.attempts, part.last_error, part.last_rejection = self.attempts, self.last_error, self.last_rejection
-        data, priority = types_pb2.RecordSet(records=records).SerializeToString(), max(one.priority for one in records)
+        part.created = self.created
+        part.deadline = self.deadline
+        part._futures = futures
+        part.attempts = self.attempts
+        part.last_error = self.last_error
+        part.last_rejection = self.last_rejection
+        data = types_pb2.RecordSet(records=records).SerializeToString()
+        priority = max(one.priority for one in records)
         part.add(EncodedRecords(data, size, len(records), records[0].timestamp_ms, records[-1].timestamp_ms, priority))
         part.seal()
         return part
@@ -332,7 +338,8 @@ class BufferBudget:
 
     def close(self) -> None:
         """Fail all callers that are waiting for buffer space with Unavailable."""
-        line, self._line = self._line, deque()
+        line = self._line
+        self._line = deque()
         for _, turn in line:
             if not turn.done():
                 turn.set_exception(Unavailable("the producer is closed", outcome=Outcome.NOT_APPLIED))

@@ -77,7 +77,9 @@ class Deliveries:
             self._logging = asyncio.get_running_loop().call_later(LOG_EVERY_S, self._log)
 
     def _log(self) -> None:
-        lost, self._lost, self._logging = self._lost, [], None
+        lost = self._lost
+        self._lost = []
+        self._logging = None
         _log.error(
             "%d posted records were not delivered to topic %s, the first of them because of: %s (%s, outcome %s). "
             "`on_delivery` receives each error",

@@ -105,7 +105,8 @@ class ProduceStream:
 
     async def close(self) -> None:
         """Close the stream at once. Idempotent."""
-        session, self._session = self._session, None
+        session = self._session
+        self._session = None
         if session is not None:
             await session.close()
 
@@ -147,7 +148,8 @@ class _Window:
         """
         if not self._count:
             return True
-        free, free_bytes = WINDOW - self._count - 1, WINDOW_BYTES - self._bytes - waiting.size
+        free = WINDOW - self._count - 1
+        free_bytes = WINDOW_BYTES - self._bytes - waiting.size
         if free < 0 or free_bytes < 0:
             return False
         count, size = self._parts.get(waiting.partition, (0, 0))
@@ -189,7 +191,8 @@ class _Pacer:
     def sent(self, now_s: float, *, is_full: bool) -> None:
         """Count a message. If it was full, the requests that it has left behind follow at once."""
         self._unread.append(now_s)
-        self._send_by_s, self._new_bytes = -math.inf if is_full else math.inf, 0
+        self._send_by_s = -math.inf if is_full else math.inf
+        self._new_bytes = 0
 
     def answered(self, sent_s: float) -> None:
         while self._unread and self._unread[0] <= sent_s:
@@ -232,7 +235,8 @@ class _Session:
         set_duration(request.timeout, timeout_ms * 9 // 10 or 1)
         message = broker_pb2.ProduceStreamRequest(correlation_id=number, produce=request, join_results=True)
         now_s = self._loop.time()
-        partition, deadline = (request.topic, request.partition), now_s + (timeout_ms + more_ms) / 1000
+        partition = (request.topic, request.partition)
+        deadline = now_s + (timeout_ms + more_ms) / 1000
         waiting = self.waiting[number] = _PendingRequest(message, partition, deadline, done)
         self._queues.setdefault(partition, deque()).append(waiting)
         self._pacer.queued(waiting.size, now_s + timeout_ms / 1000 * COLLECT_SHARE_MAX)
@@ -347,7 +351,8 @@ class _Session:
 
     def _message_from(self, first: _PendingRequest) -> broker_pb2.ProduceStreamRequest:
         """Return the message of `first` with the further requests that it can hold, and count them all as sent."""
-        now_s, size = self._loop.time(), first.size
+        now_s = self._loop.time()
+        size = first.size
         self._take(first, now_s)
         while self._may_join and (waiting := self._next()) is not None and (size := size + waiting.size) < JOINED_BYTES:
             self._take(waiting, now_s)
@@ -368,5 +373,6 @@ class _Session:
         queue.popleft()
         if queue:
             self._queues[waiting.partition] = queue
-        waiting.is_sent, waiting.sent_s = True, now_s
+        waiting.is_sent = True
+        waiting.sent_s = now_s
         self._window.add(waiting)

@@ -73,7 +73,8 @@ def encode_batch(records: Sequence[NewRecord]) -> EncodedRecords | None:
     if set(map(type, records)) != {NewRecord}:
         return None
     values, keys, headers, timestamps_ms, *numbers = zip(*records, strict=True)
-    count, are_keys = len(values), set(map(type, keys))
+    count = len(values)
+    are_keys = set(map(type, keys))
     is_plain = not any(timestamps_ms) and all(column.count(0) == count for column in numbers)
     if not is_plain or set(map(type, values)) != {bytes} or are_keys not in ({bytes}, {type(None)}):
         return None

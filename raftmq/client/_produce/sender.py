@@ -245,7 +245,8 @@ class PartitionSender:
 
     def seal(self) -> None:
         """Close the open batch, if there is one, so that it is sent without waiting for more records."""
-        batch, self._open = self._open, None
+        batch = self._open
+        self._open = None
         if batch is not None:
             self._stop_timers()
             batch.deadline = self._loop.time() + self._settings.delivery_timeout_ms / 1000
@@ -297,7 +298,8 @@ class PartitionSender:
     def start_over(self) -> None:
         """Restart the sequence numbers at 0 under a new producer id or epoch. All batches must have finished."""
         assert not self.unfinished()
-        self._outgrown, self._identity = self._identity, None
+        self._outgrown = self._identity
+        self._identity = None
         self._refused = True  # the first batch is sent alone
 
     async def _run(self) -> None:
@@ -408,7 +410,8 @@ class PartitionSender:
             return
         doubtful = [b for b in self._sealed if b.outcome is not Outcome.NOT_APPLIED]
         if self._identity is not None and (starts_over or doubtful or batch.outcome is not Outcome.NOT_APPLIED):
-            self._outgrown, self._identity = self._identity, None
+            self._outgrown = self._identity
+            self._identity = None
         elif batch.sequence is not None:
             self._next_sequence = batch.sequence
         self._sealed = deque(b for b in self._sealed if b.outcome is Outcome.NOT_APPLIED)
@@ -452,7 +455,8 @@ class PartitionSender:
         """Pipeline batches up to the in-flight limit until an attempt fails, then rewind to the first unacknowledged
         batch.
         """
-        self._is_streaming, self._refused = True, False
+        self._is_streaming = True
+        self._refused = False
         self._advance()
         while not self._refused or self._flights or self._submitted:
             await self._wait()
@@ -461,7 +465,8 @@ class PartitionSender:
 
     def _take_back(self) -> None:
         """Requeue the in-flight batches for a retry, except those that must not be sent twice."""
-        window, self._window = self._window, []
+        window = self._window
+        self._window = []
         for batch in reversed(window):
             if batch.outcome is Outcome.NOT_APPLIED or self._settings.idempotent:
                 self._sealed.appendleft(batch)
@@ -598,7 +603,8 @@ class PartitionSender:
     async def _send(self, batch: ProducerBatch, *, on_stream: bool) -> None:
         """Send a batch once. Raises RaftmqError, after noting in the batch whether it may have been applied."""
         began = self._loop.time()
-        timeout_ms, left_ms = self._timeout_ms(batch, began), int((batch.deadline - began) * 1000)
+        timeout_ms = self._timeout_ms(batch, began)
+        left_ms = int((batch.deadline - began) * 1000)
         request = self._request(batch)
         protobuf_conversion.set_duration(request.timeout, timeout_ms)
         load = Load(sent=batch.size, limit_ms=left_ms) if batch.size >= LOAD_BYTES else None
@@ -645,7 +651,8 @@ class PartitionSender:
             batch.last_rejection = error if error.retry_after_ms and error.outcome is Outcome.NOT_APPLIED else None
 
     def _acknowledged(self, batch: ProducerBatch, began: float, response: broker_pb2.ProduceResponse) -> None:
-        ended, receipt = self._loop.time(), response.receipt
+        ended = self._loop.time()
+        receipt = response.receipt
         self._keep_short(batch, ended - began)
         self._acked_epoch = max(self._acked_epoch, receipt.leader_epoch)
         self._topic_id = self._topic_id or self._router.metadata.image.topic_id(self._topic)
@@ -674,7 +681,9 @@ class PartitionSender:
             return
         self._fatal = error
         batches = self.unfinished()
-        self._window, self._sealed, self._open = [], deque(), None
+        self._window = []
+        self._sealed = deque()
+        self._open = None
         for batch in batches:
             batch.fail(with_outcome(error, batch.outcome))
 

@@ -33,7 +33,8 @@ from raftmq.v1 import transactions_pb2, types_pb2
 
 Answer = TypeVar("Answer", transactions_pb2.BeginTransactionResponse, transactions_pb2.EndTransactionResponse)
 
-TIMEOUT_MS_MIN, TIMEOUT_MS_MAX = 1_000, 2**31 - 1
+TIMEOUT_MS_MIN = 1_000
+TIMEOUT_MS_MAX = 2**31 - 1
 ATTEMPT_MS = 5_000
 """Time for one attempt of a call to the coordinator."""
 WITHIN_MS_MIN = 30_000
@@ -172,7 +173,9 @@ class TransactionManager:
         except BaseException:
             self.is_busy = False
             raise
-        self._settings, self._is_used, self.failure = settings, False, None
+        self._settings = settings
+        self._is_used = False
+        self.failure = None
         for producer in self.producers.values():
             producer.start_over()
 
@@ -224,7 +227,8 @@ class TransactionManager:
         await self._drop_producers()
 
     async def _drop_producers(self) -> None:
-        producers, self.producers = self.producers, {}
+        producers = self.producers
+        self.producers = {}
         for producer in producers.values():
             producer.fail(Unavailable("the transaction has ended", outcome=Outcome.NOT_APPLIED))
         for producer in producers.values():
@@ -252,7 +256,8 @@ class TransactionManager:
                 raise
             await self._end(within_ms, commit=True)  # repeating the commit only returns the next identity
         except UnknownTransaction:
-            self._transaction, self._is_doubtful = None, False
+            self._transaction = None
+            self._is_doubtful = False
 
     async def _end(self, within_ms: int, *, commit: bool) -> None:
         request = transactions_pb2.EndTransactionRequest(transaction=self._transaction, commit=commit)

@@ -223,7 +223,8 @@ class Settler:
 
     def ack_together(self, acks: Sequence[tuple[bytes, SettleCallback]]) -> None:
         """Acknowledge messages in one request and in this order, and report each result to the message's callback."""
-        tokens, callbacks = [token for token, _ in acks], [callback for _, callback in acks]
+        tokens = [token for token, _ in acks]
+        callbacks = [callback for _, callback in acks]
         self._pending.append(PendingSettle(_ACK, tokens, partial(_complete, callbacks)))
         self._wake()
 
@@ -353,7 +354,8 @@ class Settler:
         self._is_due = False
         while self._pending and len(self._calls) < IN_FLIGHT_MAX:
             options = self._pending[0].options
-            alike, count = [], 0
+            alike = []
+            count = 0
             for pending in self._pending:
                 if pending.options == options:
                     alike.append(pending)
@@ -379,7 +381,8 @@ class Settler:
             self._wake()
 
     async def _settle(self, options: SettleOptions, messages: Sequence[PendingSettle]) -> None:
-        tokens, keys = tokens_of(messages), [one.processed_key for one in messages for _ in one.tokens]
+        tokens = tokens_of(messages)
+        keys = [one.processed_key for one in messages for _ in one.tokens]
         try:
             method, request = settle_request(self._topic, self._group, options, tokens, keys)
             response, _, doubtful = await self._call(method, request)
@@ -402,7 +405,8 @@ class Settler:
         """Send a request with retries. Return the response, the number of attempts, and whether an earlier attempt may
         have been applied.
         """
-        doubt, attempts = OutcomeTracker(), 0
+        doubt = OutcomeTracker()
+        attempts = 0
 
         async def attempt() -> Reply:
             nonlocal attempts

@@ -123,7 +123,9 @@ class MessageHandler:
     async def _run(self, stop: asyncio.Event | None) -> None:
         stopping = asyncio.create_task((stop or asyncio.Event()).wait())
         stopping.add_done_callback(self._stop)
-        start, tasks, work_on = self._loop.create_task, self._tasks, self._work_on
+        start = self._loop.create_task
+        tasks = self._tasks
+        work_on = self._work_on
         try:
             while not (self._is_stopping or self._source.is_over):
                 free = self._concurrency - self._working
@@ -195,7 +197,8 @@ class MessageHandler:
 
     def _finish(self) -> None:
         """Free the slots of the handlers that have returned, and acknowledge their messages."""
-        finished, self._finished = self._finished, []
+        finished = self._finished
+        self._finished = []
         if not finished:
             return
         self._free(len(finished))

@@ -94,7 +94,8 @@ class KeyRun:
         """Release the messages that the application has not received yet."""
         self._timer.cancel()
         self._worker._runs.pop(self, None)
-        back, self._behind = list(self._behind), deque()
+        back = list(self._behind)
+        self._behind = deque()
         if back:
             self._worker._release(back)
 
@@ -102,7 +103,8 @@ class KeyRun:
         """Requeue the prefetched messages with this key if the current one is slow to process. Otherwise they would use
         up prefetch capacity that other keys need, and keep their shared lease from expiring.
         """
-        loop, taken = asyncio.get_running_loop(), self._current.taken
+        loop = asyncio.get_running_loop()
+        taken = self._current.taken
         due = IDLE_S + (loop.time() if taken is None else taken)
         if due <= loop.time():
             self.end()
@@ -134,7 +136,8 @@ class KeyRun:
             self.go_on()
 
     def _send(self) -> None:
-        acks, self._held_back = self._held_back, []
+        acks = self._held_back
+        self._held_back = []
         self._in_flight = len(acks)
         if not acks:
             self._is_idle.set()

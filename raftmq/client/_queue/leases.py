@@ -142,7 +142,8 @@ class Leases:
         """Stop counting these messages against the prefetch limit. Their leases are extended until they are
         acknowledged or rejected.
         """
-        held, count = self._held, 0
+        held = self._held
+        count = 0
         for delivery in deliveries:
             if delivery.uses_capacity and delivery in held:
                 delivery.uses_capacity = False
@@ -227,7 +228,8 @@ class Leases:
 
     def _is_kept(self, delivery: Delivery, now: float) -> bool:
         """Return whether to keep extending a message's lease. Stop tracking the message if the lease has expired."""
-        lease, taken = delivery.lease, delivery.taken
+        lease = delivery.lease
+        taken = delivery.taken
         if taken is None or delivery.abandoned is not None:
             return lease.length_ms > 0 and not lease.is_fixed
         is_limited = lease.is_fixed or self._lease_ms is not None
@@ -272,7 +274,8 @@ class Leases:
                 settler = self._settler(partition)
                 left_ms, refused = await settler.extend([token for _, token in part], self._lease_ms)
                 for position, (lease, _) in enumerate(part):
-                    lease.length_ms, lease.since = 0 if position in refused else left_ms, began
+                    lease.length_ms = 0 if position in refused else left_ms
+                    lease.since = began
                     lease.ends_by = self._loop.time() + left_ms / 1000
                     if position in refused:
                         self._loop.call_later(LOST_AFTER_S, self._lose, lease)

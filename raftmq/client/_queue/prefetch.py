@@ -94,7 +94,8 @@ class Demand:
             self._work_s += (took_s - self._work_s) * (1 - (1 - WEIGHT) ** tasks if self._work_s else 1)
             doubled = (self._ahead + 1) * 2 ** min(tasks, PREFETCH_MAX.bit_length()) - 1
             self._ahead = min(PREFETCH_MAX, doubled, int(AHEAD_S / max(self._work_s, 1e-6)))
-        self._seen, self._is_idle = now, False
+        self._seen = now
+        self._is_idle = False
 
     def give(self, now: float) -> None:
         """Record that the application has received a message."""
@@ -103,7 +104,9 @@ class Demand:
 
     def leave(self, now: float) -> None:
         """Record that an application task has stopped waiting without getting a message, and may ask again soon."""
-        self._seen, self._may_ask, self._is_idle = now, True, False
+        self._seen = now
+        self._may_ask = True
+        self._is_idle = False
 
     def idle_at(self, lease_s: float) -> float:
         """Return the time at which the application counts as idle, unless it asks for a message first."""
@@ -111,6 +114,7 @@ class Demand:
 
     def be_idle(self) -> None:
         """Stop prefetching until the application asks for a message."""
-        self._is_idle, self._may_ask = True, False
+        self._is_idle = True
+        self._may_ask = False
         if self._adapts:
             self._ahead = 0

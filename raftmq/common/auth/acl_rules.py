@@ -38,7 +38,8 @@ VHOST_SEPARATOR = "~"
 """The character between a virtual host and a name in it, as in "live~orders". See ``raftmq.common.virtual_hosts``."""
 DEFAULT_VHOST_NAMES = "~*"
 """The name in a rule that matches everything in the virtual host "/", whose names have no prefix."""
-_OWN_TOPIC, _OWN = "__groups", "__raftmq"
+_OWN_TOPIC = "__groups"
+_OWN = "__raftmq"
 
 
 def is_own(name: str) -> bool:
@@ -236,7 +237,8 @@ def rule_from_proto(rule: rules_pb2.AccessRule, field: str) -> Rule:
             f"unknown resource type {rule.resource} in the ACL rule: use a topic, group, exchange or the cluster",
             field=f"{field}.resource",
         ) from None
-    allow, deny = _operations(rule.allow, f"{field}.allow"), _operations(rule.deny, f"{field}.deny")
+    allow = _operations(rule.allow, f"{field}.allow")
+    deny = _operations(rule.deny, f"{field}.deny")
     return Rule(rule.user, resource, rule.name, allow, deny)
 
 

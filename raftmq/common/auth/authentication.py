@@ -147,8 +147,10 @@ class Authenticator:
 
     async def _check(self, authorization: str, address: str) -> Caller:
         scheme, _, credential = authorization.partition(" ")
-        credential, session = credential.strip(), None
-        users, expires_s = self._users(), self._clock() + TRUSTED_S
+        credential = credential.strip()
+        session = None
+        users = self._users()
+        expires_s = self._clock() + TRUSTED_S
         match scheme.lower():
             case "bearer" if credential.startswith(PREFIX):
                 session = self.session(credential)
@@ -157,7 +159,8 @@ class Authenticator:
                 expires_s = session.expires_s
             case "bearer" if self._tokens is not None:
                 identity = await self._verify_token(credential, address)
-                caller, expires_s = identity.caller, min(expires_s, identity.expires_s)
+                caller = identity.caller
+                expires_s = min(expires_s, identity.expires_s)
             case "bearer":
                 raise Unauthenticated(
                     "the token is not a session token of this cluster, and no other token issuers are configured"
@@ -222,7 +225,8 @@ class Authenticator:
             colon = ""
         if not colon:
             raise Unauthenticated("'Basic' must be followed by NAME:PASSWORD in base64")
-        version, shown = self._users().version(name), self._name_of(f"Basic {credential}")
+        version = self._users().version(name)
+        shown = self._name_of(f"Basic {credential}")
         if self._wrong.get(shown) == version:
             self.note_failure(name, address)
             raise Unauthenticated(WRONG)
@@ -285,7 +289,8 @@ class Authenticator:
             exchange = ServerExchange(mechanism, first)
         except ScramError as error:
             raise InvalidArgument(str(error), field="data") from None
-        version, verifier = self._users().version(exchange.user), self._verifier(exchange.user, mechanism)
+        version = self._users().version(exchange.user)
+        verifier = self._verifier(exchange.user, mechanism)
         return exchange.challenge(verifier), partial(self._finish, exchange, verifier, version, address)
 
     async def _finish(
@@ -331,7 +336,8 @@ class Authenticator:
 
     def sign_in_by_openid(self, caller: Caller, issuer: str, lifetime_s: int) -> SignedIn:
         """Issue a session token that keeps the groups of a caller who has logged in at `issuer`."""
-        expires_s, group_ids = int(self._clock()) + lifetime_s, tuple(sorted(group.id for group in caller.groups))
+        expires_s = int(self._clock()) + lifetime_s
+        group_ids = tuple(sorted(group.id for group in caller.groups))
         return self._issue(caller, Session(SessionKind.OPENID, caller.name, 0, expires_s, stable_id(issuer), group_ids))
 
     async def sign_in_by_password(

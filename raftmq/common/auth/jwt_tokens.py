@@ -119,7 +119,8 @@ class TokenVerifier:
 
     async def _signers(self, issuer: Issuer, header: Claims) -> list[_Key]:
         """Return the issuer's keys that may have signed a token with this header."""
-        keys, key_id = self._keys[issuer.keys], str(header.get("kid", ""))
+        keys = self._keys[issuer.keys]
+        key_id = str(header.get("kid", ""))
         if not keys.of(key_id) or (self._clock() - keys.read_at > KEEP_S and not keys.reading.locked()):
             await self._read_again(issuer, keys)
         if not keys.found or (keys.problem and not keys.of(key_id)):
@@ -137,7 +138,8 @@ class TokenVerifier:
                 keys.problem = str(error)
                 _log.warning("keys of an issuer cannot be read", issuer=issuer.issuer, reason=keys.problem)
             else:
-                keys.read_at, keys.problem = keys.tried_at, ""
+                keys.read_at = keys.tried_at
+                keys.problem = ""
 
 
 def log_warning(identity: Identity, issuer: Issuer) -> None:

@@ -64,7 +64,8 @@ class GuessLimits:
 
         Call this just before checking a password.
         """
-        now, network = self._now(), network_of(address)
+        now = self._now()
+        network = network_of(address)
         if (user, network) in self._known:
             wait_s = self._of_known.wait_s((user, network), now)
         else:
@@ -77,7 +78,8 @@ class GuessLimits:
 
     def failed(self, user: str, address: str) -> None:
         """Record a login with a wrong password or an unknown user."""
-        now, network = self._now(), network_of(address)
+        now = self._now()
+        network = network_of(address)
         if (user, network) in self._known:
             self._of_known.spend((user, network), now)
         else:

@@ -31,7 +31,8 @@ def make_verifiers(algorithm: str, password_hash: bytes) -> tuple[Verifier, ...]
     The verifier's salt begins with RabbitMQ's, which a login needs to compute the digest.
     """
     (mechanism,) = (name for name, function in MECHANISMS.items() if function == algorithm)
-    salt, digest = password_hash[:SALT_BYTES], password_hash[SALT_BYTES:]
+    salt = password_hash[:SALT_BYTES]
+    digest = password_hash[SALT_BYTES:]
     verifier = scram.make_verifier(_SCRAM, digest.hex(), salt + secrets.token_bytes(scram.SALT_BYTES))
     return (replace(verifier, mechanism=mechanism),)
 

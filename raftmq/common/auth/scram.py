@@ -116,7 +116,9 @@ class ClientExchange:
         Raises ScramError.
         """
         found = _attributes(challenge, "rsi")
-        nonce, salt, iterations = found["r"], _decoded(found["s"]), int(found["i"]) if found["i"].isdigit() else 0
+        nonce = found["r"]
+        salt = _decoded(found["s"])
+        iterations = int(found["i"]) if found["i"].isdigit() else 0
         if not nonce.startswith(self._nonce) or len(nonce) == len(self._nonce):
             raise ScramError("the server's SCRAM nonce does not extend the nonce that the client sent")
         if not ITERATIONS_MIN <= iterations <= ITERATIONS_MAX:
@@ -165,7 +167,8 @@ class ServerExchange:
         assert verifier.mechanism == self._mechanism, "a verifier serves one mechanism"
         self._verifier = verifier
         self._nonce += (nonce or secrets.token_urlsafe(24)).encode()
-        salt, iterations = base64.b64encode(verifier.salt), str(verifier.iterations).encode()
+        salt = base64.b64encode(verifier.salt)
+        iterations = str(verifier.iterations).encode()
         self._challenge = b"r=" + self._nonce + b",s=" + salt + b",i=" + iterations
         return self._challenge
 

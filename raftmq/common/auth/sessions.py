@@ -105,11 +105,14 @@ class SessionSigner:
             data = base64.b64decode(text + "=" * (-len(text) % 4), altchars=b"-_", validate=True)
         except (binascii.Error, ValueError):
             return None
-        signature, content = data[:_SIGNATURE_BYTES], data[_SIGNATURE_BYTES:]
+        signature = data[:_SIGNATURE_BYTES]
+        content = data[_SIGNATURE_BYTES:]
         if len(content) <= _HEAD.size or not hmac.compare_digest(signature, self._signature(content)):
             return None
         kind, version, expires_s = _HEAD.unpack_from(content)
-        rest, issuer_id, group_ids = content[_HEAD.size :], 0, ()
+        rest = content[_HEAD.size :]
+        issuer_id = 0
+        group_ids = ()
         if kind == SessionKind.OPENID:
             issuer_id, count = _PROVIDER.unpack_from(rest)
             group_ids = struct.unpack_from(f">{count}Q", rest, _PROVIDER.size)

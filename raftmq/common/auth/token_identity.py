@@ -79,9 +79,11 @@ def _is_client_token(claims: Claims) -> bool:
 
 
 def _user_name(claims: Claims, issuer: Issuer, fallback_claim: str | None) -> str:
-    claim, marker = issuer.claim, ""
+    claim = issuer.claim
+    marker = ""
     if claims.get(claim) is None and fallback_claim is not None:
-        claim, marker = fallback_claim, SERVICE
+        claim = fallback_claim
+        marker = SERVICE
     value = claims.get(claim)
     if value is None:
         wanted = " or ".join(f"'{one}'" for one in (issuer.claim, fallback_claim) if one)

@@ -43,7 +43,8 @@ def read_bundle(file: Path) -> Pems:
     Raises CertificateError.
     """
     data = read(file)
-    keys, certificates = keys_in(data), certificates_in(data)
+    keys = keys_in(data)
+    certificates = certificates_in(data)
     if not certificates:
         raise CertificateError(f"{file} holds no certificate in PEM form ('-----BEGIN CERTIFICATE-----')")
     if not keys:
@@ -79,7 +80,8 @@ class Credentials:
             pems = self._read()
         except CertificateError:
             return False
-        is_new, self.pems = pems != self.pems, pems
+        is_new = pems != self.pems
+        self.pems = pems
         return is_new
 
     def dial(self, address: str, options: Options) -> grpc.aio.Channel:

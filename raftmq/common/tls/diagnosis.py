@@ -41,7 +41,8 @@ def client_hello() -> bytes:
     """Return a ClientHello, the first message of a TLS handshake."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.set_alpn_protocols(["h2"])
-    incoming, outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+    incoming = ssl.MemoryBIO()
+    outgoing = ssl.MemoryBIO()
     try:
         context.wrap_bio(incoming, outgoing, server_hostname="probe.invalid").do_handshake()
     except ssl.SSLWantReadError:

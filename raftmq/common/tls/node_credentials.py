@@ -141,7 +141,8 @@ class NodeTls(ServerTls):
         A host's certificate also identifies its additional processes. `is_host` returns whether an id is known to
         belong to a host of its own, which no other host's certificate can then claim.
         """
-        self.name, self._node = node_name(node, cluster), node
+        self.name = node_name(node, cluster)
+        self._node = node
         super().__init__(files, accepts_both=accepts_both, knows_by_certificate=knows_by_certificate)
         self._cluster = cluster
         self._is_host = is_host
@@ -218,7 +219,8 @@ class NodeTls(ServerTls):
 
     def dial(self, address: str, node: int | None, options: Options) -> aio.Channel:
         """Open a channel to a client port that must present the certificate of `node`, or of any node if it is None."""
-        expected, pems = self._name_of(node), self._pems
+        expected = self._name_of(node)
+        pems = self._pems
         credentials = grpc.ssl_channel_credentials(pems.roots, pems.key, pems.certificate)
         return aio.secure_channel(address, credentials, [*options, ("grpc.ssl_target_name_override", expected)])
 

@@ -79,12 +79,15 @@ def _issuer_and_subject(pem: bytes) -> tuple[bytes, bytes]:
 
 def _der_values(data: bytes) -> list[bytes]:
     """Return the contents of consecutive DER values. Raises IndexError if they are truncated."""
-    values, at = [], 0
+    values = []
+    at = 0
     while at < len(data):
-        size, at = data[at + 1], at + 2
+        size = data[at + 1]
+        at = at + 2
         if size > 0x80:
             digits = size - 0x80
-            size, at = int.from_bytes(data[at : at + digits]), at + digits
+            size = int.from_bytes(data[at : at + digits])
+            at = at + digits
         values.append(data[at : at + size])
         at += size
     return values

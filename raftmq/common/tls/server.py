@@ -176,7 +176,9 @@ class ServerTls:
         self.certificate_watch.file_problems[self] = ""
         if certificate is None:
             return False
-        self._pems, self.certificate, self._contexts = pems, certificate, contexts
+        self._pems = pems
+        self.certificate = certificate
+        self._contexts = contexts
         self.version += 1  # last, so that a thread that sees it finds the new files in memory
         _log.info("new certificates in use", until=certificate.not_after.isoformat(timespec="seconds"))
         return True

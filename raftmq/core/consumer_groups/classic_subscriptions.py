@@ -43,10 +43,12 @@ def _read(members: ClassicMembers) -> frozenset[bytes] | None:
 def _topics(metadata: bytes) -> set[bytes]:
     """Parse the topic names of one subscription. Raises struct.error or ValueError."""
     _, count = _HEAD.unpack_from(metadata)
-    found, at = set(), _HEAD.size
+    found = set()
+    at = _HEAD.size
     for _ in range(count):
         (size,) = _SIZE.unpack_from(metadata, at)
-        begin, at = at + _SIZE.size, at + _SIZE.size + size
+        begin = at + _SIZE.size
+        at = at + _SIZE.size + size
         if size < 0 or at > len(metadata):
             raise ValueError("a topic name in the subscription is truncated")
         found.add(metadata[begin:at])

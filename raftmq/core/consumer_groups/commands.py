@@ -327,7 +327,8 @@ def _from_proto(message: groups_pb2.GroupChange) -> Change:
             assignor = Assignor(content.assignor) if content.assignor else None
             return Join(member, assignor, facts_from_proto(content.facts))
         case "commit":
-            offsets, producer_id = offsets_from_proto(content.offsets), ProducerId(content.producer_id)
+            offsets = offsets_from_proto(content.offsets)
+            producer_id = ProducerId(content.producer_id)
             options = content.rewind, producer_id, content.producer_epoch, content.forbids_rewind
             return Commit(content.member_id, content.member_epoch, offsets, *options)
         case "topics_changed":

@@ -328,7 +328,9 @@ class ConsumerGroup:
 
         Raises UnknownMember, StaleMember or GroupNotEmpty if the whole commit is rejected.
         """
-        member_id, epoch, producer_id = change.member_id, change.epoch, change.producer_id
+        member_id = change.member_id
+        epoch = change.epoch
+        producer_id = change.producer_id
         self.expect_committer(member_id)
         if self.classic is None and member_id and epoch > self.epoch:
             raise StaleMember(
@@ -512,4 +514,5 @@ class ConsumerGroup:
             raise GroupNotEmpty(
                 f"consumer group {self.name} has gRPC members, so Kafka clients cannot join it", field="group"
             )
-        self.classic, self.resting_since = members, 0
+        self.classic = members
+        self.resting_since = 0

@@ -92,7 +92,8 @@ class PendingOffsets:
         return taken
 
     def _remove(self, producer_id: ProducerId, key: TopicPartition) -> None:
-        offsets, producers = self._offsets[producer_id], self._producers[key]
+        offsets = self._offsets[producer_id]
+        producers = self._producers[key]
         del offsets[key]
         producers.discard(producer_id)
         if not offsets:

@@ -118,7 +118,8 @@ class GroupsMachine(StateMachine):
         """Encode a transactional producer's state in one consumer group for storage, or return None if that state is
         gone.
         """
-        producer, group = self.producers.get(known), self.groups.get(known[0])
+        producer = self.producers.get(known)
+        group = self.groups.get(known[0])
         if producer is None:
             return None
         return state_codec.encode_producer(producer, {} if group is None else group.pending.of(known[1]))
@@ -235,7 +236,8 @@ class GroupsMachine(StateMachine):
 
         The producer is remembered even if the group is gone.
         """
-        producer_id, group = end.producer_id, self.groups.get(name)
+        producer_id = end.producer_id
+        group = self.groups.get(name)
         known = self.producers.get((name, producer_id))
         is_open = self._is_open(name, producer_id)
         if known and known.knows_end(

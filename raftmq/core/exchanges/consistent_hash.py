@@ -48,12 +48,14 @@ def choose(
     if names := hashed_headers(exchange.label):
         key = next((value for name in names for value in headers.get(name, ())), b"")
     seeded = blake2b(blake2b(key, digest_size=16).digest(), digest_size=6)
-    best, chosen = 0.0, list[Binding]()
+    best = 0.0
+    chosen = list[Binding]()
     for binding in bindings:
         # A transient queue is named "NODE:QUEUE", and keeps its keys if it is declared again on another node.
         digest = seeded.copy()
         digest.update((binding.topic.rpartition(":")[2] or f":{binding.exchange}").encode())
         uniform = (int.from_bytes(digest.digest(), "big") + 0.5) / 2**48
         if (score := weight_of(binding) / -log(uniform)) > best:
-            best, chosen = score, [binding]
+            best = score
+            chosen = [binding]
     return chosen

@@ -21,7 +21,8 @@ from itertools import count
 from raftmq.core.exchanges import consistent_hash
 from raftmq.core.metadata.exchanges import Binding, Bindings, ExchangeKind, ExchangeRecord
 
-ONE, ANY_NUMBER = "*", "#"
+ONE = "*"
+ANY_NUMBER = "#"
 
 Headers = Mapping[str, Collection[bytes]]
 """A record's headers: the values of each name."""
@@ -45,7 +46,8 @@ class Matcher:
         """Return a binding matcher for a newer version of `exchange`. If the added and removed bindings are known, this
         matcher is updated in place and returned instead of being rebuilt.
         """
-        before, bindings = self.exchange.bindings, exchange.bindings
+        before = self.exchange.bindings
+        bindings = exchange.bindings
         touched = bindings.touched_since(before) if isinstance(bindings, Bindings) else None
         if touched is None or exchange.kind is not self.exchange.kind:
             return Matcher(exchange)

@@ -138,7 +138,8 @@ class _Draft:
         self._measure_disks(measured.free)
 
     def _take(self, partition: PartitionRecord, in_sync: Collection[NodeId]) -> None:
-        group, replicas = partition.group, partition.replicas_after
+        group = partition.group
+        replicas = partition.replicas_after
         size = self._size.get(group, 0)
         for replica in replicas:
             if replica.node in self._held:
@@ -156,7 +157,8 @@ class _Draft:
 
     def _measure_disks(self, free: Mapping[NodeId, int]) -> None:
         """Compute each node's capacity. The processes of a host share one disk, so each gets an equal part of it."""
-        processes, used = Counter(self._hosts.values()), Counter[NodeId]()
+        processes = Counter(self._hosts.values())
+        used = Counter[NodeId]()
         for node, host in self._hosts.items():
             used[host] += self._bytes[node]
         known = {
@@ -262,7 +264,10 @@ class _Draft:
         """Yield the replicas on `source` whose move spreads their topic better, then those whose move does not spread
         it worse, and then all. Each selection is ascending in size.
         """
-        held, topic_of, here, there = self._held[source], self._topic_of, self._shares[source], self._shares[target]
+        held = self._held[source]
+        topic_of = self._topic_of
+        here = self._shares[source]
+        there = self._shares[target]
         if crowded := {topic for topic in self._divisible if here[topic] - there[topic] >= 2}:
             yield (item for item in held if topic_of[item[1]] in crowded)
         yield (item for item in held if here[topic_of[item[1]]] > there[topic_of[item[1]]])
@@ -298,7 +303,8 @@ class _Draft:
             return False
         if any(self._hosts[node] == self._hosts[target] for node in nodes if node != source):
             return False
-        rack, to_rack = self._racks[source], self._racks[target]
+        rack = self._racks[source]
+        to_rack = self._racks[target]
         if rack == to_rack:
             return True
         in_racks = [self._racks[node] for node in nodes]

@@ -77,7 +77,8 @@ InSync = Mapping[GroupId, Collection[NodeId]]
 """For each group the nodes whose replicas are in sync, as reported by the group's leader. A group without a leader is
 missing, or has no nodes."""
 
-_NO_GROUP, _NO_NODE = GroupId(0), NodeId(0)
+_NO_GROUP = GroupId(0)
+_NO_NODE = NodeId(0)
 _PORT_MAX = 65_535
 NAME_SHOWN = 100
 """The maximum number of characters of a requested name that an error message quotes."""
@@ -279,7 +280,8 @@ def reassign(
 ) -> list[Event]:
     """Give a partition replicas on exactly `nodes`, in one move. Raises the errors of `move_replica`."""
     topic, partition = _partition(image, topic_name, number)
-    held, field = {replica.node: replica for replica in partition.replicas}, "node_ids"
+    held = {replica.node: replica for replica in partition.replicas}
+    field = "node_ids"
     if len(nodes) > len(image.nodes) or len({_node(image, node, field).host_id for node in nodes}) < len(nodes):
         raise PreconditionFailed("the replicas of a partition must be on different hosts", field=field)
     _check_not_moving(topic, partition)
@@ -370,7 +372,8 @@ def next_moves(
     image: MetadataImage, operation: OperationRecord, size: Mapping[GroupId, int] | None = None
 ) -> list[Event]:
     """Return the events that start as many of a cluster operation's next replica moves as ``MoveSlots`` allows."""
-    slots, begun = MoveSlots(image, operation, size or {}), list[Event]()
+    slots = MoveSlots(image, operation, size or {})
+    begun = list[Event]()
     for move in moves_to_begin(image, operation, slots.has_room_for):
         slots.take(move.group)
         begun.append(move)
@@ -385,7 +388,8 @@ def moves_to_begin(
     Each choice of a target counts the moves before it. A partition that no live node can take is skipped, so it does
     not delay the others.
     """
-    is_repair, target_nodes = operation.kind is OperationKind.REPAIR_NODE, _target_nodes(image, operation.node)
+    is_repair = operation.kind is OperationKind.REPAIR_NODE
+    target_nodes = _target_nodes(image, operation.node)
     target_hosts = {host_of(image, target) for target in target_nodes}
     nodes = [Candidate(one.id, one.rack, one.id.node not in target_nodes, one.parent) for one in image.nodes.values()]
     held: dict[NodeId, Load] = {}
@@ -461,7 +465,9 @@ def cancelled_at(image: MetadataImage, operation: OperationRecord) -> str:
     """Return a message for the user about a cancelled cluster operation: how many replicas it had moved, and which
     command continues or reverts it. The message is empty if the operation needs no explanation.
     """
-    node, moves, there = operation.node, operation.moves, len(left(image, operation))
+    node = operation.node
+    moves = operation.moves
+    there = len(left(image, operation))
     gone = max(0, moves - there)
     if operation.kind is OperationKind.REPAIR_NODE:
         return f"{gone} of {moves} replicas are on the new disk; 'raftmq cluster repair-node {node}' repairs the rest"
@@ -746,7 +752,8 @@ def _reassigned(image: MetadataImage, partition: PartitionRecord, left: frozense
 
 
 def _vacated(image: MetadataImage, known: NodeRecord, wall_ms: int) -> list[Event]:
-    node, peer = known.id.node, (known.peer_host, known.peer_port)
+    node = known.id.node
+    peer = (known.peer_host, known.peer_port)
     removed = operation_started(image, OperationKind.REMOVE_NODE, node, wall_ms, known.id, peer=peer)
     why = f"the disk was declared lost: 'raftmq cluster repair-node {node}' rebuilds the replicas on a new disk"
     vacant = NodeRegistered(

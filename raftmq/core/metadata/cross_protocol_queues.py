@@ -25,7 +25,9 @@ from raftmq.core.metadata.queue_groups import QueueGroupDeleted, QueueGroupRecor
 from raftmq.errors import InvalidArgument, PreconditionFailed
 from raftmq.settings import QUEUE_GROUP_SETTINGS, QueueSettings
 
-AMQP, SQS, KAFKA = "amqp", "sqs", "kafka"
+AMQP = "amqp"
+SQS = "sqs"
+KAFKA = "kafka"
 PROTOCOL_GROUPS = (AMQP, SQS)
 """The names of the queue groups through which the clients of these protocols consume."""
 DELAYED_MESSAGES = "raftmq.delayed"

@@ -345,7 +345,8 @@ _KINDS: dict[type[Event], str] = {
 def _to_proto(event: Event) -> storage_pb2.MetadataEvent:
     if isinstance(event, OperationStarted):
         event = replace(event, kind=event.kind.written)
-    name, fields = _FIELDS[type(event)], to_fields(event)
+    name = _FIELDS[type(event)]
+    fields = to_fields(event)
     fields.pop("settings", None)
     message = storage_pb2.MetadataEvent(**{name: fields})
     if isinstance(event, TopicCreated | TopicAltered | QueueGroupSet | QueueGroupOverridden):
@@ -357,7 +358,8 @@ def _from_proto(event: storage_pb2.MetadataEvent) -> Event:
     name = event.WhichOneof("event")
     if name is None:
         raise PoisonEntry("an event in the metadata log has no content")
-    cls, message = _CLASSES[name], getattr(event, name)
+    cls = _CLASSES[name]
+    message = getattr(event, name)
     others = {}
     if cls in _SETTINGS:
         schema, owner = _SETTINGS[cls]

@@ -94,7 +94,8 @@ class Bindings(Collection[Binding]):
 
     def __init__(self, bindings: Iterable[Binding] = ()) -> None:
         if isinstance(bindings, Bindings):
-            self.positions, self.next_position = bindings.positions, bindings.next_position
+            self.positions = bindings.positions
+            self.next_position = bindings.next_position
         else:
             self.positions = SharedMap(dict(zip(dict.fromkeys(bindings), count())))
             self.next_position = len(self.positions)
@@ -105,7 +106,8 @@ class Bindings(Collection[Binding]):
         sequence number, and must be in that order.
         """
         bindings = cls()
-        bindings.positions, bindings.next_position = SharedMap(positions), next_position
+        bindings.positions = SharedMap(positions)
+        bindings.next_position = next_position
         return bindings
 
     def __contains__(self, binding: object) -> bool:
@@ -124,7 +126,8 @@ class Bindings(Collection[Binding]):
         return repr(tuple(self))
 
     def changed(self, added: Iterable[Binding] = (), removed: Iterable[Binding] = ()) -> Bindings:
-        after, positions = Bindings(self), dict(zip(dict.fromkeys(added), count(self.next_position)))
+        after = Bindings(self)
+        positions = dict(zip(dict.fromkeys(added), count(self.next_position)))
         after.positions = self.positions.changed(positions, removed)
         after.next_position += len(positions)
         return after
@@ -272,7 +275,8 @@ def _without_ways(image: MetadataImage, gone: Iterable[Way]) -> MetadataImage:
     records = {}
     for name, unbound in by_exchange.items():
         known = image.exchanges[name]
-        alternate, bindings = "" if name in orphans else known.alternate, Bindings(known.bindings).changed((), unbound)
+        alternate = "" if name in orphans else known.alternate
+        bindings = Bindings(known.bindings).changed((), unbound)
         records[name] = ExchangeRecord(
             name, known.kind, alternate, known.label, bindings, known.policy, known.incarnation
         )
@@ -484,7 +488,8 @@ def weight_of(binding: Binding) -> int:
 
 
 def _check_label(label: str, field: str) -> None:
-    size, most = len(label.encode()), SNS_LABEL_BYTES_MAX if label.startswith(SNS) else LABEL_BYTES_MAX
+    size = len(label.encode())
+    most = SNS_LABEL_BYTES_MAX if label.startswith(SNS) else LABEL_BYTES_MAX
     if size > most:
         raise InvalidArgument(f"a label must be at most {most} bytes long, not {size}", field=field)
 

@@ -123,7 +123,8 @@ class TopicRecord:
         """
         if self.mirror_source:
             return 0
-        own, given = self.settings.unused_ms, 0 if self.policy is None else self.policy.unused_ms
+        own = self.settings.unused_ms
+        given = 0 if self.policy is None else self.policy.unused_ms
         return min(own or given, given or own)
 
     @property
@@ -545,7 +546,8 @@ class MetadataImage:
         places = {partition.group: (topic.name, partition.partition) for partition in added}
         image = self._with_topic(replace(topic, partitions=topic.partitions + added))
         next_group_id = GroupId(self.next_group_id + len(added))
-        groups, loads = with_changes(self.groups, places), _loaded(self.loads, added)
+        groups = with_changes(self.groups, places)
+        loads = _loaded(self.loads, added)
         return replace(image, groups=groups, loads=loads, next_group_id=next_group_id)
 
     def _with_topic(self, topic: TopicRecord) -> MetadataImage:

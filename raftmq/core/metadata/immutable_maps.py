@@ -117,7 +117,9 @@ class SharedMap(Mapping[KeyT, ValueT]):
             for key in self._gone:
                 bulk.pop(key, None)
             bulk.update(self._newer)
-            self._bulk, self._gone, self._newer = bulk, set(), {}
+            self._bulk = bulk
+            self._gone = set()
+            self._newer = {}
         return self._bulk
 
 

@@ -52,7 +52,8 @@ def replace_topic(
     if not partitions:
         raise InvalidArgument("partitions must be at least 1", field="partitions")
     _expect_pending(topic, epoch)
-    deleted, count = TopicDeleted(topic_id), min(partitions, len(topic.partitions))
+    deleted = TopicDeleted(topic_id)
+    count = min(partitions, len(topic.partitions))
     request = CreateTopic(
         topic.name, count, topic.replicas, topic.settings, states_retention=True, mirror_source=source
     )

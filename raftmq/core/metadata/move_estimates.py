@@ -112,7 +112,9 @@ def outlook(
 def _shares(
     nodes: Iterable[NodeId], assigned: Iterable[tuple[GroupId, Sequence[ReplicaId]]], size: Mapping[GroupId, int]
 ) -> dict[NodeId, Share]:
-    replicas, leaders, held = Counter[NodeId](), Counter[NodeId](), Counter[NodeId]()
+    replicas = Counter[NodeId]()
+    leaders = Counter[NodeId]()
+    held = Counter[NodeId]()
     for group, disks in assigned:
         leaders[disks[0].node] += 1
         for disk in disks:

@@ -71,7 +71,8 @@ def eligible(
     majority, because the suspicion may be wrong. Raises NotEnoughReplicas if no majority of the replicas would be up.
     """
     fenced = sorted(node.id.node for node in nodes if node.fenced)
-    live, needed = count_hosts(node for node in nodes if not node.fenced), majority(replication_factor)
+    live = count_hosts(node for node in nodes if not node.fenced)
+    needed = majority(replication_factor)
     if live < needed:
         raise NotEnoughReplicas(
             f"a partition with {replication_factor} replicas needs {needed} nodes that are up, not {live}"

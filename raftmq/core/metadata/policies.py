@@ -97,10 +97,12 @@ def replay_policy(image: MetadataImage, event: PolicyEvent) -> MetadataImage:
     """Apply an event that sets or deletes a policy, and return the new metadata. The matching queues and exchanges are
     updated by separate, later events (``policy_reconciliation``).
     """
-    prefix, known = VirtualHost(event.vhost).prefix, image.policies.get(event.key)
+    prefix = VirtualHost(event.vhost).prefix
+    known = image.policies.get(event.key)
     ranked = tuple(policy for policy in image.ranked_policies.get(prefix, ()) if policy is not known)
     if isinstance(event, PolicySet):
-        policies, ranked = with_changes(image.policies, {event.key: event}), _ranked([*ranked, event])
+        policies = with_changes(image.policies, {event.key: event})
+        ranked = _ranked([*ranked, event])
     else:
         policies = without(image.policies, [event.key])
     index = image.ranked_policies

@@ -26,9 +26,13 @@ Definition = Mapping[str, Any]
 
 EXCHANGE, CLASSIC, QUORUM, STREAM = "exchange", "classic", "quorum", "stream"
 """The kinds of things that a policy can apply to."""
-ALTERNATE_EXCHANGE, EXPIRES, OVERFLOW = "alternate-exchange", "expires", "overflow"
-DEAD_LETTER_EXCHANGE, DEAD_LETTER_KEY = "dead-letter-exchange", "dead-letter-routing-key"
-MAX_AGE, MAX_BYTES = "max-age", "max-length-bytes"
+ALTERNATE_EXCHANGE = "alternate-exchange"
+EXPIRES = "expires"
+OVERFLOW = "overflow"
+DEAD_LETTER_EXCHANGE = "dead-letter-exchange"
+DEAD_LETTER_KEY = "dead-letter-routing-key"
+MAX_AGE = "max-age"
+MAX_BYTES = "max-length-bytes"
 ALERT_AFTER = "alert-after"
 """The key for the queue setting `alert_after_ms`. RabbitMQ does not have it."""
 DEFAULT_EXCHANGE = "amq.default"
@@ -264,7 +268,8 @@ def _with_length_limits(
 def _with_dead_letters(
     topic: str, own: QueueSettings, definition: Definition, arguments: Mapping[str, Any] | None
 ) -> QueueSettings:
-    key, exchange = definition.get(DEAD_LETTER_KEY, ""), definition.get(DEAD_LETTER_EXCHANGE)
+    key = definition.get(DEAD_LETTER_KEY, "")
+    exchange = definition.get(DEAD_LETTER_EXCHANGE)
     parking = own if exchange is None else replace(own, at_end="park", at_expiry="park", at_overflow="park")
     if own.has_dead_letters:  # The group's own destination wins, and also gets the messages that the policy removes.
         has_own_key = own.dead_letter_routing_key or "x-dead-letter-routing-key" in (arguments or ())

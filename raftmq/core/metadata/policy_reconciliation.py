@@ -44,7 +44,8 @@ def _declaration(key: str, label: str) -> tuple[str, Mapping[str, Any] | None]:
     """
     try:
         declared = json.loads(label)
-        name, arguments = declared["name"], declared.get("arguments", {})
+        name = declared["name"]
+        arguments = declared.get("arguments", {})
         if isinstance(name, str) and isinstance(arguments, dict) and sibling_name(key, name) == key:
             return name, arguments
     except (ValueError, LookupError, TypeError, RecursionError):
@@ -60,7 +61,8 @@ def policy_of_topic(image: MetadataImage, topic: TopicRecord) -> AppliedPolicy |
     policy until it is promoted, because a policy could remove messages that the source still holds. Nor does the
     queue of delayed messages get one, because these have not reached their queues yet.
     """
-    groups, prefix = work_queues_of(image, topic.topic_id), prefix_of(topic.name)
+    groups = work_queues_of(image, topic.topic_id)
+    prefix = prefix_of(topic.name)
     if streams.is_own(topic.settings):
         return matching(image, prefix, _declaration(topic.name, topic.settings.amqp_settings)[0], definitions.STREAM)
     if (

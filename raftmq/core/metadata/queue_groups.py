@@ -221,7 +221,8 @@ def check_settings(settings: QueueSettings) -> None:
 
 def _check_dead_letters(image: MetadataImage, request: SetQueueGroup) -> None:
     """Validate the dead-letter topic. Raises InvalidArgument or UnknownTopic."""
-    name, field = request.settings.dead_letter_topic, "settings.dead_letter_topic"
+    name = request.settings.dead_letter_topic
+    field = "settings.dead_letter_topic"
     virtual_hosts.require_same(request.topic, name, field)
     virtual_hosts.require_same(request.topic, request.settings.dead_letter_exchange, "settings.dead_letter_exchange")
     if not name:
@@ -275,7 +276,8 @@ def _check_unalterable(present: QueueSettings, wanted: QueueSettings) -> None:
 
 def replay_queue_group(image: MetadataImage, event: QueueGroupEvent) -> MetadataImage:
     """Apply a queue group event and return the new metadata. Raises PoisonEntry if the event is inconsistent."""
-    known, next_id = image.queue_groups.get(event.id), image.next_queue_group_id
+    known = image.queue_groups.get(event.id)
+    next_id = image.next_queue_group_id
     if isinstance(event, QueueGroupDeleted):
         index = _indexed(image, present(known, event), is_gone=True)
         return replace(image, queue_groups=without(image.queue_groups, [event.id]), queue_groups_by_topic=index)

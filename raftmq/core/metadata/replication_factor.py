@@ -34,7 +34,8 @@ def change(image: MetadataImage, name: str, factor: int, in_sync: InSync, wall_m
     Raises InvalidArgument, UnknownTopic or PreconditionFailed. The last also says that a node is down, because a client
     would retry NotEnoughReplicas silently until its deadline.
     """
-    topic, field = known_topic(image, name), "replication_factor"
+    topic = known_topic(image, name)
+    field = "replication_factor"
     if factor < 1:
         raise InvalidArgument("the replication factor must be at least 1", field=field)
     if running := image.replication_change(topic):
@@ -72,7 +73,8 @@ def grow_internal_topics(image: MetadataImage, factor: int, wall_ms: int) -> lis
 
 
 def _started(image: MetadataImage, topic: TopicRecord, factor: int, wall_ms: int) -> Event:
-    kind, group = OperationKind.CHANGE_REPLICATION_FACTOR, topic.partitions[0].group
+    kind = OperationKind.CHANGE_REPLICATION_FACTOR
+    group = topic.partitions[0].group
     event = operation_started(image, kind, NodeId(0), wall_ms, None, group=group, moves=_difference(topic, factor))
     return replace(event, replication_factor=factor)
 
@@ -91,7 +93,8 @@ def next_moves(
     image: MetadataImage, operation: OperationRecord, in_sync: InSync, size: Mapping[GroupId, int] | None = None
 ) -> list[Event]:
     """Return the events that start as many of the operation's next moves as ``MoveSlots`` allows."""
-    slots, begun = MoveSlots(image, operation, size or {}), list[Event]()
+    slots = MoveSlots(image, operation, size or {})
+    begun = list[Event]()
     for move in moves_to_begin(image, operation, in_sync, slots.has_room_for):
         slots.take(move.group)
         begun.append(move)
@@ -105,8 +108,10 @@ def moves_to_begin(
     is_wanted: Callable[[GroupId], bool] = lambda group: True,
 ) -> Iterator[MoveBegun]:
     """Yield the moves that the operation has not started yet. A partition that cannot change now is skipped."""
-    found, factor = image.partition(operation.group), operation.replication_factor
-    nodes, loads = _candidates(image), dict(image.loads)
+    found = image.partition(operation.group)
+    factor = operation.replication_factor
+    nodes = _candidates(image)
+    loads = dict(image.loads)
     partitions = () if found is None else found[0].partitions
     leaders = Counter(partition.replicas_after[0] for partition in partitions)
     for partition in partitions:
@@ -122,7 +127,8 @@ def find_awaited_nodes(image: MetadataImage, operation: OperationRecord, in_sync
     """Return the nodes whose return may let the operation start its remaining moves: those with a replica that is down
     or out of sync, and for a higher factor all that are down.
     """
-    found, factor = image.partition(operation.group), operation.replication_factor
+    found = image.partition(operation.group)
+    factor = operation.replication_factor
     down = {node.id.node for node in image.nodes.values() if node.fenced and not node.leaving}
     awaited: set[NodeId] = set()
     for partition in () if found is None else found[0].partitions:

@@ -174,7 +174,8 @@ def _table_changes(
 
 def _node_changes(before: MetadataImage, after: MetadataImage) -> Iterator[Change]:
     if after.nodes != before.nodes or after.removed != before.removed:
-        nodes, removed = to_fields(tuple(after.nodes.values())), to_fields(tuple(sorted(after.removed)))
+        nodes = to_fields(tuple(after.nodes.values()))
+        removed = to_fields(tuple(sorted(after.removed)))
         yield Table.NODES.key(), rows_pb2.MetadataNodesRow(nodes=nodes, removed=removed).SerializeToString()
 
 
@@ -300,7 +301,8 @@ def _topics(topic_rows: _Rows, partition_rows: _Rows) -> Iterator[TopicRecord]:
         row = parse_strictly(rows_pb2.MetadataPartitionRow, value)
         by_topic[key[:_NUMBER_BYTES]].append(from_message(PartitionRecord, row))
     for key, value in topic_rows:
-        topic, partitions = parse_strictly(rows_pb2.MetadataTopicRow, value), tuple(by_topic[key])
+        topic = parse_strictly(rows_pb2.MetadataTopicRow, value)
+        partitions = tuple(by_topic[key])
         if not partitions or partitions[-1].partition != len(partitions) - 1:
             raise ValueError(f"a partition of topic {topic.name} is missing from the stored metadata snapshot")
         settings = _decode_settings(TopicSettings, topic.settings)

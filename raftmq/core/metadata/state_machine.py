@@ -44,7 +44,8 @@ class MetadataMachine(StateMachine):
         if any(kind is not StateKind.METADATA for kind, _, _ in found):
             raise ValueError("the stored cluster metadata is corrupt: it contains a key of another state machine")
         self.image, applied = snapshot_codec.decode((key, value) for _, key, value in found)
-        self.applied_index, self.raft_start = LogIndex(applied.applied_index), LogIndex(applied.raft_start)
+        self.applied_index = LogIndex(applied.applied_index)
+        self.raft_start = LogIndex(applied.raft_start)
         self.log_tick, self.wall_ms = applied.log_tick, WallMs(applied.wall_ms)
         self._stored_image, self._stored_index = self.image, self.applied_index
 

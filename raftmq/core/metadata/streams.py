@@ -59,6 +59,7 @@ def retention_of(topic: TopicRecord) -> tuple[int, int]:
     """Return the `retention_ms` and `retention_bytes` that are in force for any topic. As in RabbitMQ, the policy of a
     stream overrides its own limits.
     """
-    settings, policy = topic.settings, topic.policy
+    settings = topic.settings
+    policy = topic.policy
     given = retention_limits(decode(policy.definition)) if policy is not None and is_own(settings) else {}
     return given.get("retention_ms", settings.retention_ms), given.get("retention_bytes", settings.retention_bytes)

@@ -53,7 +53,9 @@ VirtualHosts = Mapping[str, VirtualHostCreated]
 
 def replay_virtual_host(image: MetadataImage, event: VirtualHostEvent) -> MetadataImage:
     """Apply an event and return the new metadata."""
-    prefix, known, settings = VirtualHost(event.name).prefix, image.virtual_hosts, image.virtual_host_settings
+    prefix = VirtualHost(event.name).prefix
+    known = image.virtual_hosts
+    settings = image.virtual_host_settings
     if isinstance(event, VirtualHostCreated):
         return replace(image, virtual_hosts=with_changes(known, {prefix: event}))
     if isinstance(event, VirtualHostAltered):

@@ -266,7 +266,8 @@ class MessageIdOverlay(_MessageIds):
 
     def note_window(self, window: Window, index: LogIndex, log_tick: int) -> None:
         """Record a proposed deduplication window. Widening the window does not bring back ids that have expired."""
-        table, before = self._table, self.window
+        table = self._table
+        before = self.window
         self._floor = max(self._floor, self._total - before.count, table.pages.first_after(log_tick - before.age_ms))
         unpaged = takewhile(lambda batch: not self._counts(batch, log_tick), table)
         for batch in chain(unpaged, self._batches.values()):

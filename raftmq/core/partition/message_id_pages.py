@@ -30,11 +30,13 @@ _DIGEST = 16
 _KEY = struct.Struct(">Q")
 _FEW_BUCKETS, _MANY_BUCKETS, _FEW_PAGES = 256, 16_384, 64
 """The index is rebuilt with many buckets when it exceeds a few pages, so that a bucket has about 64 slots at most."""
-_MARK, _PAGE_NUMBER = 3, 5
+_MARK = 3
+_PAGE_NUMBER = 5
 _SLOT = _PAGE_NUMBER + _MARK
 _STALE_PAGES_AT_ONCE = 32
 _RANGE_PAGES_MIN = 64
-_PAGE_OVERHEAD_BYTES, _BUCKET_BYTES = 200, 80
+_PAGE_OVERHEAD_BYTES = 200
+_BUCKET_BYTES = 80
 
 
 Placed = tuple[int, int, Offset, LogIndex, Term, WallMs, int]
@@ -80,7 +82,8 @@ class _Index:
 
     def pages(self, digest: bytes) -> Sequence[int]:
         """Return the pages that may have the digest, newest first."""
-        bucket, mark = self._buckets[(digest[0] << 8 | digest[1]) & self._mask], digest[2 : 2 + _MARK]
+        bucket = self._buckets[(digest[0] << 8 | digest[1]) & self._mask]
+        mark = digest[2 : 2 + _MARK]
         at = bucket.rfind(mark)
         if at < 0:
             return ()
@@ -169,7 +172,8 @@ class IdPages:
 
     def forget(self, below: int, log_tick: int) -> None:
         """Drop the pages whose ids all have a number before `below`, or were all remembered by `log_tick`."""
-        pages, first_page = self._pages, self.first // PAGE_IDS
+        pages = self._pages
+        first_page = self.first // PAGE_IDS
         if pages and (below // PAGE_IDS > first_page or pages[0].last_tick <= log_tick):
             count = max(below // PAGE_IDS - first_page, self._pages_until(log_tick))
             self._stale += pages[:count]
@@ -215,7 +219,8 @@ class IdPages:
         self._stored = self._numbers
 
     def _add(self, row: storage_pb2.MessageIdPageRow, value: bytes) -> None:
-        first, digests = row.first_number, row.digests
+        first = row.first_number
+        digests = row.digests
         count = PAGE_IDS - first % PAGE_IDS
         columns = (row.counts, row.crcs, row.base_offsets, row.log_indexes, row.terms, row.wall_ms, row.log_ticks)
         assert {len(digests) / _DIGEST, *map(len, columns)} == {count}, "a page of message ids is incomplete"

@@ -45,7 +45,8 @@ class NamedBatch:
         """Create a deduplication entry for each per-record id of a batch, with sequence numbers starting at
         `number`.
         """
-        first, rest = placement.base_offset, (placement.index, placement.term, placement.wall_ms, placement.log_tick)
+        first = placement.base_offset
+        rest = (placement.index, placement.term, placement.wall_ms, placement.log_tick)
         return [cls(number + at, record_id, 1, 0, Offset(first + at), *rest) for at, record_id in enumerate(ids)]
 
     def encode(self) -> bytes:

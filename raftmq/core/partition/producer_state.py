@@ -54,7 +54,9 @@ PACKED_AFTER_MS = 60_000
 """A producer is kept in its stored form after this much log time without a batch."""
 _AT_ONCE = 256
 """The number of producers that one step packs or loads."""
-_PRODUCER_BYTES, _BATCH_BYTES, _PACKED_BYTES = 300, 350, 130
+_PRODUCER_BYTES = 300
+_BATCH_BYTES = 350
+_PACKED_BYTES = 130
 
 
 class SentBatch(Protocol):

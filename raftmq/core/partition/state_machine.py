@@ -314,7 +314,8 @@ class PartitionMachine(StateMachine):
         if self.compaction_target is not None:
             applied.fold.CopyFrom(storage_pb2.FoldCommand(**to_fields(self.compaction_target)))
         if self.is_paged:
-            paging, queues = applied.paging, self.queues
+            paging = applied.paging
+            queues = self.queues
             paging.queues_below, paging.ids_from, paging.has_orphans = queues.paged_below, ids.floor, queues.has_orphans
         if self.mirror is not NO_MIRROR:
             applied.mirror.CopyFrom(storage_pb2.MirrorState(**to_fields(self.mirror)))
@@ -483,7 +484,9 @@ class PartitionMachine(StateMachine):
 
     def _end_transaction(self, marker: _Batch, entry: LogEntry) -> None:
         """Apply a transaction marker. A leader never appends one twice, so a repeat raises and changes nothing."""
-        producer_id, epoch, number = marker.transaction, marker.producer_epoch, marker.first_sequence
+        producer_id = marker.transaction
+        epoch = marker.producer_epoch
+        number = marker.first_sequence
         state = self.producers.get(producer_id, entry.log_tick)
         if knows_end(state, epoch, number=number):
             raise poison(
@@ -548,7 +551,8 @@ class PartitionMachine(StateMachine):
             case commands.FenceMirrorCommand(epoch):
                 self.mirror = self.mirror.fenced(epoch)
             case commands.DemoteCommand(epoch):
-                self.mirror, self.comparison = self.mirror.demoted(epoch, self.next_offset), b""
+                self.mirror = self.mirror.demoted(epoch, self.next_offset)
+                self.comparison = b""
             case commands.ComparisonCommand(comparison):
                 self.comparison = comparison
             case CompactCommand() if not self.manifest.next_index:
@@ -596,7 +600,8 @@ class PartitionMachine(StateMachine):
         """Remove old records by advancing the log start towards `offset`. It never passes the end of the committed log,
         or a record that a work queue or an open transaction still needs.
         """
-        asked, stable = min(offset, self.next_offset), self.last_stable_offset
+        asked = min(offset, self.next_offset)
+        stable = self.last_stable_offset
         wanted = max(self.log_start_offset, min(asked, stable))
         start = self.queues.trim(wanted, now, makes_room=makes_room) if self.queues else wanted
         is_small = makes_room and start - self.log_start_offset < TRIMMED_MAX // 2
@@ -626,7 +631,10 @@ def _read_batch(entry: LogEntry) -> _Batch:
         header = types_pb2.BatchHeader.FromString(entry.inline)
     except DecodeError:
         raise poison(entry, _UNREADABLE_HEADER) from None
-    count, crc32c, flags, producer_id = header.count, header.crc32c, header.flags, ProducerId(header.producer_id)
+    count = header.count
+    crc32c = header.crc32c
+    flags = header.flags
+    producer_id = ProducerId(header.producer_id)
     if count != entry.count or crc32c != entry.payload_crc:
         raise poison(
             entry,

@@ -103,7 +103,9 @@ class AbortedHistory:
             return [], self
         rest = AbortedHistory()
         if 2 * first < len(self._aborted):
-            rest._aborted, rest._floors, rest._first = self._aborted, self._floors, first
+            rest._aborted = self._aborted
+            rest._floors = self._floors
+            rest._first = first
         else:
             rest._aborted, rest._floors = self._aborted[first:], self._floors[first:]
         return self._aborted[self._first : first], rest

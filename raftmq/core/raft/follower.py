@@ -111,7 +111,8 @@ class Follower(RoleBehaviour):
         core.send_after_persist(HeartbeatReply(core.me, message.source, core.term, message.round))
 
     def on_install_snapshot(self, message: InstallSnapshot) -> None:
-        core, meta = self.core, message.snapshot
+        core = self.core
+        meta = message.snapshot
         core.heard_leader(message.source)
         core.snapshot_ordered_in = (message.term, message.admission)
         if core.wants_snapshot(meta):

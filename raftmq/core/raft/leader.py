@@ -246,7 +246,8 @@ class Leader(RoleBehaviour):
         """Send TimeoutNow to the target of a leadership transfer once it has the whole log. Before that, the target
         would lose the election.
         """
-        core, target = self.core, self.transfer_target
+        core = self.core
+        target = self.transfer_target
         if target is not None and self.match_index(target) == core.log.last:
             core.send_now(TimeoutNow(core.me, target, core.term))
 
@@ -285,7 +286,8 @@ class Leader(RoleBehaviour):
     # -- replies -------------------------------------------------------------------------------------------------
 
     def on_append_reply(self, reply: AppendReply) -> None:
-        core, progress = self.core, self.replication.get(reply.source)
+        core = self.core
+        progress = self.replication.get(reply.source)
         if progress is None or (reply.match_index > core.log.last and not reply.rejected):
             return
         if reply.admission != progress.admission:
@@ -372,7 +374,8 @@ class Leader(RoleBehaviour):
         return progress.contact
 
     def _heartbeat(self) -> None:
-        core, reads = self.core, self.reads
+        core = self.core
+        reads = self.reads
         if core.now < self._heartbeat_at + core.config.heartbeat_interval:
             return
         if core.config.group_heartbeats:
@@ -394,7 +397,8 @@ class Leader(RoleBehaviour):
         """Return the earliest time at which the leader must resend a message, abandon a leadership transfer or send
         heartbeats, or None.
         """
-        core, due = self.core, self.replication.retry_at()
+        core = self.core
+        due = self.replication.retry_at()
         if self.transfer_target is not None:
             due = earlier(due, self._transfer_until)
         if self.reads.unconfirmed or (core.config.group_heartbeats and core.membership.all - {core.me}):

@@ -95,18 +95,23 @@ class LogTerms:
         before = self.term_at(LogIndex(start - 1))
         assert before is not None, f"compact to {start} of {self.start}..{self.last}"
         kept = bisect_right(self._firsts, start) - 1
-        self.start, self.start_term = start, before
+        self.start = start
+        self.start_term = before
         if start > self.last:
-            self._firsts, self._terms = [], []
+            self._firsts = []
+            self._terms = []
             return
         del self._firsts[:kept], self._terms[:kept]
         self._firsts[0] = start
 
     def reset(self, index: LogIndex, term: Term) -> None:
         """Start over, empty, after a snapshot that ends with (`index`, `term`)."""
-        self.start, self.start_term, self.last = LogIndex(index + 1), term, index
+        self.start = LogIndex(index + 1)
+        self.start_term = term
+        self.last = index
         self.last_term = term
-        self._firsts, self._terms = [], []
+        self._firsts = []
+        self._terms = []
 
     def conflict_hint(self, index: LogIndex, term: Term) -> tuple[LogIndex, Term]:
         """Return the index and term to which replication should back up after a log mismatch. It is the last entry up

@@ -159,5 +159,6 @@ class MembershipLog:
 
     def reset(self, index: LogIndex, membership: Membership) -> None:
         """Replace all known configurations with the one from a snapshot."""
-        self._indexes, self._memberships = [index], [membership]
+        self._indexes = [index]
+        self._memberships = [membership]
         self.current_index = index

@@ -67,7 +67,8 @@ def admits(core: Core, message: Message) -> bool:
     because a lagging replica may not know yet that their sender is a member (Raft, section 6). Replies are checked, so
     only members are counted.
     """
-    source, term = message.source, message.term
+    source = message.source
+    term = message.term
     if message.target != core.me or source == core.me:
         return False
     if term != core.term:

@@ -220,14 +220,17 @@ class Progress:
         self._is_loss_check_due = False
         notified = commit if commit < last else last
         if notified > self._commit_sent:
-            self._commit_sent, self._notified_at, self._notify_due = notified, now, None
+            self._commit_sent = notified
+            self._notified_at = now
+            self._notify_due = None
         if self.state is not ProgressState.REPLICATE:
             assert self.state is ProgressState.PROBE, "nothing is appended under a snapshot"
             self._waiting_since = now
         elif last >= self.next_index:
             if not self._window:
                 self._moved_at = now
-            self._entries_gap, self._entries_sent_at = now - self._entries_sent_at, now
+            self._entries_gap = now - self._entries_sent_at
+            self._entries_sent_at = now
             self._window.append((last, size))
             self._window_bytes += size
             self.next_index = LogIndex(last + 1)
@@ -258,7 +261,9 @@ class Progress:
             window = self._window
             while window and window[0][0] <= match:
                 self._window_bytes -= window.popleft()[1]
-                self._moved_at, self._unanswered, self._is_loss_check_due = now, 0, False
+                self._moved_at = now
+                self._unanswered = 0
+                self._is_loss_check_due = False
         elif self.state is ProgressState.PROBE:
             self._enter(ProgressState.REPLICATE)
             self.next_index = LogIndex(match + 1)
@@ -305,7 +310,8 @@ class Progress:
         if self.state is not ProgressState.REPLICATE:
             return False
         if self._notify_due is None:
-            delay, expected = self.config.commit_notify_delay, 2 * (now - self._entries_sent_at)
+            delay = self.config.commit_notify_delay
+            expected = 2 * (now - self._entries_sent_at)
             if 0 < delay < expected:
                 delay = max(delay, min(expected, self.config.heartbeat_interval))
             if 0 < delay < 2 * self._entries_gap < self.config.heartbeat_interval:
@@ -328,7 +334,8 @@ class Progress:
         its disk may have lost entries while it was down.
         """
         self.restart()
-        self.suspect, self._cleared = True, False
+        self.suspect = True
+        self._cleared = False
 
     def restart(self) -> None:
         """Treat the appends in flight to this member as lost. Entries that it has acknowledged still count."""
@@ -355,7 +362,8 @@ class Progress:
             self._unanswered += 1
             self._waiting_since = None
         elif self._window and now >= self._loss_check_at:
-            self._is_loss_check_due, self._moved_at = True, now
+            self._is_loss_check_due = True
+            self._moved_at = now
             self._unanswered += 1
         elif self.commit_known < self._commit_sent and now >= self._notify_again_at:
             self._commit_sent = self.commit_known
@@ -397,7 +405,8 @@ class ProgressTracker:
 
     def membership_changed(self) -> None:
         """Track the current members. New ones are probed at the end of the log, and reply with where to continue."""
-        core, known = self._core, self._progress
+        core = self._core
+        known = self._progress
         self._admissions += 1  # on the first call, all members get admission number 0
         self._progress = {
             member: known.get(member)
@@ -416,7 +425,8 @@ class ProgressTracker:
     # -- appends: ordered here, filled and sent by the host ------------------------------------------------------
 
     def targets(self) -> list[ReplicaId]:
-        core, targets = self._core, []
+        core = self._core
+        targets = []
         for member, progress in self._progress.items():
             if progress.may_send(core.log.last, core.commit_index, core.now):
                 targets.append(member)
@@ -428,7 +438,8 @@ class ProgressTracker:
 
         With `bare`, act as if there were no further entries to send.
         """
-        core, progress = self._core, self._progress.get(member)
+        core = self._core
+        progress = self._progress.get(member)
         if progress is None:
             return None
         first = progress.next_index
@@ -449,7 +460,8 @@ class ProgressTracker:
         """Return the range of entries to send next if all followers are pipelining from the same entry, or else
         None.
         """
-        core, first = self._core, None
+        core = self._core
+        first = None
         for progress in self._progress.values():
             if first not in (None, progress.next_index) or not progress.is_pipelining:
                 return None
@@ -467,7 +479,9 @@ class ProgressTracker:
     def sent_to_all(self, order: AppendOrder, entries: tuple[Entry, ...], size: int) -> list[AppendEntries]:
         """Build an AppendEntries message with the same `entries` for every follower, and record the messages as
         sent."""
-        core, last, commit = self._core, order.last, order.commit_index
+        core = self._core
+        last = order.last
+        commit = order.commit_index
         assert (entries[0].index, entries[-1].index, entries[-1].term) == (order.first, last, core.log.last_term)
         messages = []
         for member, progress in self._progress.items():
@@ -481,7 +495,8 @@ class ProgressTracker:
 
     def committed(self) -> bool:
         """Record that the commit index has advanced, and return whether a member must be notified now."""
-        now, is_due = self._core.now, False
+        now = self._core.now
+        is_due = False
         for progress in self._progress.values():
             is_due |= progress.committed(now)
         return is_due
@@ -490,14 +505,17 @@ class ProgressTracker:
         """Build the AppendEntries message that ``next_append`` described in `order`, and record it as sent. `entries`
         are the requested log entries, or a prefix of them.
         """
-        core, progress = self._core, self._progress[order.target]
+        core = self._core
+        progress = self._progress[order.target]
         assert (order.term, order.first) == (core.term, progress.next_index), "the order is out of date"
         assert entries or order.first > order.last, "an order is filled with one entry at least"
-        last, size = order.prev_index, 0
+        last = order.prev_index
+        size = 0
         for entry in entries:
             assert entry.index == last + 1, f"expected entry {last + 1}, got {entry.index}"
             assert core.log.term_at(entry.index) == entry.term, f"entry {entry.index} is of another log"
-            last, size = entry.index, size + entry.size
+            last = entry.index
+            size = size + entry.size
         assert last <= order.last, "more entries than were ordered"
         progress.sent(last, size, order.commit_index, core.now)
         return AppendEntries(
@@ -517,7 +535,8 @@ class ProgressTracker:
         """Tell a member to fetch a snapshot at this replica's applied index. It may fetch the data from any replica."""
         core = self._core
         index = core.applied_index
-        term, membership = core.log.term_at(index), core.memberships.at(index)
+        term = core.log.term_at(index)
+        membership = core.memberships.at(index)
         if term is None or membership is None:
             return  # just after a restart, the applied index is below the known log; it will catch up
         progress.snapshot_ordered(index, core.now)
@@ -530,14 +549,16 @@ class ProgressTracker:
         self._times.commit_delay_min = ticks
 
     def _adapt_times(self) -> None:
-        core, times = self._core, self._times
+        core = self._core
+        times = self._times
         timeout = core.stretched(core.config.election_timeout)
         if timeout != times.election_timeout:
             times.election_timeout, times.heartbeat_interval = timeout, core.stretched(core.config.heartbeat_interval)
 
     def retry_at(self) -> Tick | None:
         self._adapt_times()
-        commit, earliest = self._core.commit_index, None
+        commit = self._core.commit_index
+        earliest = None
         for progress in self._progress.values():
             at = progress.retry_at(commit)
             if at is not None and (earliest is None or at < earliest):
@@ -552,7 +573,8 @@ class ProgressTracker:
     def retry(self) -> bool:
         """Stop waiting for overdue replies from followers, and return whether there may be an AppendEntries to send."""
         self._adapt_times()
-        core, found = self._core, False
+        core = self._core
+        found = False
         for member, progress in self.items():
             if self._holds_back(member, progress):
                 continue
@@ -563,7 +585,8 @@ class ProgressTracker:
 
     def _holds_back(self, member: ReplicaId, progress: Progress) -> bool:
         """Decide whether retransmissions to `member` must wait, and until when."""
-        core, progress.held_until = self._core, None
+        core = self._core
+        progress.held_until = None
         if core.is_dead(member):
             progress.held_until = UNTIL_RESTART
         elif (since := core.unread_since(member)) is not None and since <= progress.last_sent_at:

@@ -134,7 +134,8 @@ class Core:
         """Enter a higher term. Unsent replies to appends of an older term are dropped, since they are of no use."""
         assert term > self.term, f"term would fall from {self.term} to {term}"
         self.merge_leader_contact()  # the timer counts from the last contact, so read it first
-        self.hard_state, self.term = HardState(term, vote), term
+        self.hard_state = HardState(term, vote)
+        self.term = term
         self.leader = None
         self.outbox.send_after_persist = tuple(
             m for m in self.outbox.send_after_persist if not (isinstance(m, AppendReply) and m.term < term)
@@ -225,7 +226,8 @@ class Core:
             self.log = log
         self.durability.truncated(LogIndex(meta.index + 1))
         self.durability.snapshot(meta.index)
-        self.appended, self.outbox.truncate_from = [], None
+        self.appended = []
+        self.outbox.truncate_from = None
         self._handed_out = meta.index
         self.memberships.reset(meta.index, meta.membership)
         self.commit_index = self.applied_index = meta.index
@@ -280,7 +282,8 @@ class Core:
         """
         if self._adaptive_timeout is None:
             return ticks
-        least, leader = self.config.election_timeout, self.leader
+        least = self.config.election_timeout
+        leader = self.leader
         timeout = self._adaptive_timeout(None if leader == self.me else leader)
         return ticks if timeout <= least else ticks * timeout // least
 
@@ -296,7 +299,8 @@ class Core:
         """
         if self.leader in (None, self.me):
             return
-        left, timeout = sorted(self.membership.all_voters - {self.leader}), self.config.lost_leader_timeout
+        left = sorted(self.membership.all_voters - {self.leader})
+        timeout = self.config.lost_leader_timeout
         before = (left.index(self.me) + turn) % len(left) if self.me in left else 0
         self.forget_leader()
         self._quick_elections = QUICK_ELECTIONS
@@ -319,7 +323,8 @@ class Core:
     def heard_leader(self, leader: ReplicaId) -> None:
         """Record a message from the current term's leader, and restart the election timer."""
         if leader != self.leader:
-            self.leader, self.has_output = leader, True
+            self.leader = leader
+            self.has_output = True
         self._quick_elections = 0
         self._leader_seen = self._timer_start = self.now
         self._note_led(self.now)
@@ -335,13 +340,15 @@ class Core:
 
     def elected(self) -> None:
         """Record that this replica has become the leader."""
-        self.leader, self.has_output = self.me, True
+        self.leader = self.me
+        self.has_output = True
         self._quick_elections = 0
 
     def forget_leader(self) -> None:
         if self.leader is not None:
             self._note_led(self.now if self.leader == self.me else self.host_contact(self.leader))
-            self.leader, self.has_output = None, True
+            self.leader = None
+            self.has_output = True
         self._leader_seen = LONG_AGO
 
     def merge_leader_contact(self) -> Tick:
@@ -382,8 +389,10 @@ class Core:
         """Return the state to persist and the messages to send that have accumulated (a ``Ready``), and start
         collecting anew.
         """
-        ready, self.outbox = self.outbox, Ready()
-        ready.entries, self.appended = tuple(self.appended), []
+        ready = self.outbox
+        self.outbox = Ready()
+        ready.entries = tuple(self.appended)
+        self.appended = []
         ready.role, ready.leader, ready.suspect = self.role.role, self.leader, self.suspect
         ready.term, ready.committed_to = self.term, self.commit_index
         ready.persist_mark = self._handed_out = self.log.last

@@ -48,7 +48,8 @@ class Columns(NamedTuple):
 def decode_columns(header: types_pb2.BatchHeader, payload: bytes, append_time_ms: int = 0) -> Columns:
     """Decode a batch into one column per record field. Raises CorruptBatch, or Unimplemented for an unknown codec."""
     record_set, raw = open_record_set(header, payload)
-    joined, records = _joined(record_set, raw), record_set.records
+    joined = _joined(record_set, raw)
+    records = record_set.records
 
     def column(values: Sequence[Any], read: Callable[[types_pb2.Record], Any]) -> Any:
         if not values:
@@ -112,7 +113,8 @@ def check_keys(batch: types_pb2.RecordBatch | Sequence[types_pb2.Record], field:
 
 def decode_keys(record_set: types_pb2.RecordSet, raw: bytes) -> Sequence[bytes | None]:
     """Return the key of each record in `record_set`, or None where it has none. `raw` is the serialised record set."""
-    keys, records = _joined(record_set, raw).key, record_set.records
+    keys = _joined(record_set, raw).key
+    records = record_set.records
     if len(keys) == len(records):
         return keys
     return [record.key if record.HasField("key") else None for record in records]

@@ -42,7 +42,8 @@ _HEAD = struct.Struct(">BQ")
 _CRC = struct.Struct(">I")
 _INDEXED = struct.Struct(f">QIB{HASH_BYTES}s")
 _WHOLE = struct.Struct(">IH")
-_SINGLE_FORMAT, _WHOLE_FORMAT = 1, 2
+_SINGLE_FORMAT = 1
+_WHOLE_FORMAT = 2
 
 
 class CorruptSegment(ValueError):
@@ -88,14 +89,17 @@ class SegmentRow:
             raise CorruptSegment("the stored summary of a compacted segment cannot be decoded") from None
         if len(row.digest) != HASH_BYTES or row.deletions_before > row.before:
             raise CorruptSegment(f"the stored summary of a compacted segment is inconsistent: {row}")
-        before, deletions, start = Offset(row.before), Offset(row.deletions_before), Offset(row.log_start)
+        before = Offset(row.before)
+        deletions = Offset(row.deletions_before)
+        start = Offset(row.log_start)
         return cls(before, deletions, start, row.records, row.bytes, int.from_bytes(row.digest, "big"))
 
     def changed(self, records: int, size: int, digest: int) -> SegmentRow:
         """Return a copy of the segment summary with these changes added to its record count, size and checksum. Raises
         CorruptSegment if more is removed than the segment has.
         """
-        records, size = self.records + records, self.size + size
+        records = self.records + records
+        size = self.size + size
         if records < 0 or size < 0 or (not records and (size or self.digest != -digest % _MODULUS)):
             raise CorruptSegment(
                 f"a compacted segment is corrupt: the records being removed do not match its stored totals: {self}"
@@ -252,13 +256,16 @@ def sparse_batches(
     size = period = begun_ms = 0
     period_ms = 1 if exact_times else _SECOND_MS
     for key, value in rows:
-        offset, kept = key_offset(key), decode_kept(value)
+        offset = key_offset(key)
+        kept = decode_kept(value)
         is_whole = isinstance(kept.content, WholeBatch)
         if parts and (
             is_whole or size >= BATCH_BYTES or kept.wall_ms // period_ms != period or offset - position > DELTA_MAX
         ):
             yield _joined(position, parts, begun_ms)
-            position, parts, size = Offset(parts[-1][0] + 1), [], 0
+            position = Offset(parts[-1][0] + 1)
+            parts = []
+            size = 0
         if isinstance(kept.content, WholeBatch):
             whole = kept.content
             first = Offset(offset - whole.count + 1)
@@ -268,7 +275,8 @@ def sparse_batches(
             position = Offset(offset + 1)
             continue
         if not parts:
-            begun_ms, period = kept.wall_ms, kept.wall_ms // period_ms
+            begun_ms = kept.wall_ms
+            period = kept.wall_ms // period_ms
             position = max(position, Offset(offset - DELTA_MAX))
         parts.append((offset, kept.content))
         size += len(kept.content)

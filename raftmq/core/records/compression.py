@@ -26,7 +26,8 @@ this many takes about 10 ms.
 """
 
 ZSTD_LEVEL = 3
-_ZSTD_RLE, _ZSTD_RESERVED = 1, 3
+_ZSTD_RLE = 1
+_ZSTD_RESERVED = 3
 _KNOWN = (types_pb2.CODEC_ZSTD, types_pb2.CODEC_LZ4)
 
 
@@ -157,7 +158,8 @@ def _zstd_end(payload: bytes) -> int | None:
 
 def _lz4_end(payload: bytes) -> int | None:
     """Return where the first lz4 frame ends (LZ4 Frame Format 1.6), or None if it is truncated."""
-    flags, size = payload[4], len(payload)
+    flags = payload[4]
+    size = len(payload)
     has_dictionary, has_checksum, has_size, has_block_checksums = (flags >> bit & 1 for bit in (0, 2, 3, 4))
     at = 7 + 8 * has_size + 4 * has_dictionary
     for _ in range(BLOCKS_MAX + 1):

@@ -75,7 +75,8 @@ def describe_headers(headers: Sequence[Header], max_bytes: int) -> bytes:
     Each header becomes an object with its ``name`` and either ``value`` or ``base64``. If the value does not fit,
     ``bytes`` gives its size. If the name does not fit either, a last object counts such headers as ``more``.
     """
-    parts, free_bytes = [], max_bytes - len('[{"more":4294967295}]')
+    parts = []
+    free_bytes = max_bytes - len('[{"more":4294967295}]')
     for position, (name, value) in enumerate(headers):
         # A long value must leave room for the names that follow it.
         room = free_bytes - _NAME_BYTES_RESERVED * (len(headers) - position - 1)

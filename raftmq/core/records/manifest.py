@@ -206,7 +206,8 @@ class Manifest:
         marked = bisect_right(self._offsets, self.marked_offset)
         self._drop(min(marked, DROPPED_MAX))
         if marked <= DROPPED_MAX:
-            self.marked_offset, self.marked_ms = log_start, wall_ms
+            self.marked_offset = log_start
+            self.marked_ms = wall_ms
 
     def reset(self) -> None:
         self._drop(len(self._rows))
@@ -254,7 +255,8 @@ class Manifest:
         self._append(segment, row)
 
     def take_rows(self) -> list[tuple[bytes, bytes | None]]:
-        changed, self.changed = self.changed, {}
+        changed = self.changed
+        self.changed = {}
         return [(_KEY.pack(index), changed[index]) for index in sorted(changed)]
 
     def rows(self) -> list[tuple[bytes, bytes]]:

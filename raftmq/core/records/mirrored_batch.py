@@ -57,9 +57,11 @@ def check_mirrored(
         )
     if batch is None:
         gap = gap_batch(span)
-        header, payload = gap.header, gap.records
+        header = gap.header
+        payload = gap.records
     else:
-        header, payload = _checked_header(batch, span, max_batch_bytes), batch.records
+        header = _checked_header(batch, span, max_batch_bytes)
+        payload = batch.records
     header.source_end_offset = source_end_offset
     return MirroredBatch(
         header.SerializeToString(), payload, header.count, header.crc32c, ProducerId(0), 0, 0,

@@ -21,11 +21,17 @@ LOST_ID = "lost"
 
 def placeholder(index: int, term: Term, offsets: range, log_tick: int, wall_ms: int) -> LogEntry:
     """Return the placeholder for an entry that held `offsets`, of which there may be 0 to ``GAP_MAX``."""
-    kind, version, inline, payload = EntryKind.NOOP, 1, b"", b""
+    kind = EntryKind.NOOP
+    version = 1
+    inline = b""
+    payload = b""
     if offsets:
         gap = gap_batch(len(offsets))
         gap.header.message_id = LOST_ID
-        kind, version, inline, payload = EntryKind.DATA, MIRRORED_VERSION, gap.header.SerializeToString(), gap.records
+        kind = EntryKind.DATA
+        version = MIRRORED_VERSION
+        inline = gap.header.SerializeToString()
+        payload = gap.records
     sealed = seal(
         previous_chain=CHAIN_START,
         index=LogIndex(index),

@@ -46,7 +46,8 @@ def _read_varint(data: bytes, at: int) -> tuple[int, int]:
     byte = data[at]
     if byte < _MORE:
         return byte, at + 1
-    value, shift = byte & 0x7F, 7
+    value = byte & 0x7F
+    shift = 7
     while True:
         at += 1
         byte = data[at]
@@ -152,7 +153,8 @@ def _around_key(key_size: int, value_size: int, behind: int = 0) -> tuple[bytes,
     """Return the protobuf tags and lengths that go before a record's key, and those between its key and its value.
     `behind` is the size of the fields after the value.
     """
-    before_key, before_value = _KEY + varint(key_size), _VALUE + varint(value_size)
+    before_key = _KEY + varint(key_size)
+    before_value = _VALUE + varint(value_size)
     body_size = len(before_key) + key_size + len(before_value) + value_size + behind
     return _RECORDS + varint(body_size) + before_key, before_value
 

@@ -252,7 +252,8 @@ class StateMachine:
         self._loaded += rows
 
     def _finish_loading(self) -> Iterable[None]:
-        rows, self._loaded = self._loaded, []
+        rows = self._loaded
+        self._loaded = []
         self._restore(rows)
         return ()
 

@@ -183,8 +183,11 @@ def _encode(known: Transaction) -> bytes:
         used_tick=known.used_tick,
     )
     if (last := known.ended) is not None:
-        row.ended.producer_id, row.ended.producer_epoch = last.producer_id, last.epoch
-        row.ended.commit, row.ended.epoch_after, row.ended.number = last.commit, last.epoch_after, last.number
+        row.ended.producer_id = last.producer_id
+        row.ended.producer_epoch = last.epoch
+        row.ended.commit = last.commit
+        row.ended.epoch_after = last.epoch_after
+        row.ended.number = last.number
     return row.SerializeToString()
 
 

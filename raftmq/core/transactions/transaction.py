@@ -166,7 +166,8 @@ def enlist(
             known, state=State.OPEN, partitions=frozenset(), groups=frozenset(), started_tick=now.log_tick,
             started_ms=now.wall_ms,
         )  # fmt: skip
-    partitions, groups = known.partitions.union(partitions), known.groups.union(groups)
+    partitions = known.partitions.union(partitions)
+    groups = known.groups.union(groups)
     if len(partitions) > PARTS_MAX or len(groups) > GROUPS_MAX:
         raise PreconditionFailed(
             f"a transaction can include at most {PARTS_MAX} partitions and {GROUPS_MAX} consumer groups"

@@ -211,7 +211,9 @@ class PartitionParts:
     """Reads one partition from a backup. Its methods raise DamagedBackup if the file is damaged or incomplete."""
 
     def __init__(self, directory: Path, held: PartitionContents, generation: Generation) -> None:
-        self._directory, self._held, self._name = directory, held, held.name
+        self._directory = directory
+        self._held = held
+        self._name = held.name
         self._parts = read_parts(directory, held.file)
         self._state: list[SnapshotState] = []
         head = next(self._parts, None)
@@ -267,13 +269,15 @@ def read_tail(directory: Path, held: PartitionContents) -> Iterator[tuple[LogEnt
     head = next(read_parts(directory, held.file), None)
     if not isinstance(head, SnapshotHead):
         raise DamagedBackup(f"{held.name} does not begin with a header")
-    index, chain = head.meta.index, head.chain
+    index = head.meta.index
+    chain = head.chain
     for part in _entries_of(read_parts(directory, held.tail, is_tail=True)):
         entries = tuple(entry for entry in part.entries if entry.index <= held.tail.last_index)
         for entry in entries:
             if entry.index != index + 1 or entry.is_placeholder or not chain_follows(chain, entry):
                 raise DamagedBackup(f"{held.name}: entry {entry.index} does not follow from the previous entry")
-            index, chain = entry.index, entry.chain
+            index = entry.index
+            chain = entry.chain
         if entries:
             yield entries
     if index != held.tail.last_index:
@@ -292,7 +296,8 @@ def read_entries(directory: Path, held: PartitionContents) -> Iterator[LogEntry]
 def read_state(parts: Iterator[SnapshotPart], kind: TopicKind, name: str) -> LogMachine:
     """Return the state snapshot at the start of a partition's backup file. Raises DamagedBackup, with `name` in the
     message."""
-    machine, state = new_machine(kind), takewhile(lambda part: not isinstance(part, SnapshotEnd), parts)
+    machine = new_machine(kind)
+    state = takewhile(lambda part: not isinstance(part, SnapshotEnd), parts)
     try:
         machine.restore([row for part in state if isinstance(part, SnapshotState) for row in part.rows])
     except (AssertionError, ValueError) as error:
@@ -357,7 +362,8 @@ def check(directory: Path, on_progress: Callable[[int], None] = lambda _: None) 
     """Check all partitions of a backup. Raises NoBackup, and DamagedBackup if the manifest or the metadata cannot be
     used. `on_progress` is called with the number of bytes checked so far."""
     backup = open_backup(directory)
-    checked, size = [], backup.manifest.files[0].bytes
+    checked = []
+    size = backup.manifest.files[0].bytes
     for held in backup.partitions:
         checked.append(_check(directory, held))
         size += held.file.bytes

@@ -83,7 +83,9 @@ class Tail:
     """
 
     def __init__(self, key: TopicPartition, stage: int, machine: LogMachine) -> None:
-        self.key, self.stage, self.machine = key, stage, machine
+        self.key = key
+        self.stage = stage
+        self.machine = machine
         self.start = self.cut = machine.applied_index
         self.steps = deque[_LoggedStep]()
         """The steps that are not in the cut yet, ordered by index. Steps from the state snapshot have the index
@@ -225,7 +227,8 @@ class ConsistentCut:
 
         Call this after each round that has read the new entries of all logs, stage by stage.
         """
-        before, tails = dict(self._frontier), list(self.tails.values())
+        before = dict(self._frontier)
+        tails = list(self.tails.values())
         self._number_writes(tails)
         known = {producer_id for tail in tails for producer_id in tail.producers}
         if has_all_coordinators:
@@ -254,7 +257,8 @@ class ConsistentCut:
         starts = {producer_id: sorted(found) for producer_id, found in enlisted.items()}
         for tail in tails:
             for write in chain.from_iterable(tail.writes.values()):
-                bound, candidates = write.step.position, starts.get(write.producer_id, [])
+                bound = write.step.position
+                candidates = starts.get(write.producer_id, [])
                 for at in range(bisect_left(candidates, bound), bisect_left(candidates, (bound.epoch + 1, 0))):
                     if write.participant in enlisted[write.producer_id][candidates[at]]:
                         write.step = Step(candidates[at], Phase.WROTE)

@@ -31,14 +31,16 @@ def newest_first(
 
 
 def _parts(entries: Iterable[LogEntry], offsets: range) -> Iterator[list[tuple[bytes, bytes]]]:
-    part, size = list[tuple[bytes, bytes]](), 0
+    part = list[tuple[bytes, bytes]]()
+    size = 0
     for entry in entries:
         if entry.base_offset > offsets.stop:
             break
         if entry.next_offset >= offsets.start and not entry.is_placeholder:
             if part and size + entry.size > PART_BYTES:
                 yield part
-                part, size = [], 0
+                part = []
+                size = 0
             part.append((entry.row, entry.payload))
             size += entry.size
     if part:

@@ -58,7 +58,8 @@ _OPTIONAL = {
 }
 """The fields of a manifest that are left out while they are empty, and the format that each one needs otherwise."""
 MANIFEST = "manifest.json"
-_METADATA, _PARTITIONS = "metadata", "partitions"
+_METADATA = "metadata"
+_PARTITIONS = "partitions"
 _HEADER = struct.Struct(">4sH")
 _FRAME = struct.Struct(">II")
 _MAGIC = b"RMQB"
@@ -164,7 +165,8 @@ class Manifest:
         """Parse a manifest. Raises NoBackup for an unknown format, and DamagedBackup if it is corrupt."""
         try:
             content = json.loads(text)
-            checksum, found = content.pop("checksum"), content.pop("format")
+            checksum = content.pop("checksum")
+            found = content.pop("format")
             if found not in (FORMAT, *_OPTIONAL.values()):
                 raise NoBackup(
                     f"the backup has format {found!r}, but this release reads up to {LOST_FORMAT}: use the release "
@@ -229,7 +231,8 @@ class PartFile:
     call, as a backup may write thousands of files at the same time."""
 
     def __init__(self, directory: Path, group: GroupId, *, is_tail: bool = False) -> None:
-        self._group, self._path = group, path_of(directory, group, is_tail=is_tail)
+        self._group = group
+        self._path = path_of(directory, group, is_tail=is_tail)
         self._digest = blake2b(digest_size=_DIGEST_BYTES)
         self.bytes = 0
         with open_private(self._path, "wb") as file:
@@ -284,7 +287,8 @@ def read_parts(directory: Path, entry: FileEntry, *, is_tail: bool = False) -> I
 
 
 def _read_file(path: Path, entry: FileEntry) -> Iterator[SnapshotPart]:
-    digest, size = blake2b(digest_size=_DIGEST_BYTES), 0
+    digest = blake2b(digest_size=_DIGEST_BYTES)
+    size = 0
 
     def take(file: Any, count: int) -> bytes:
         nonlocal size

@@ -256,7 +256,8 @@ class BackupJob:
 
         The comparison uses the newest metadata, because a restored cluster starts from it.
         """
-        image, missing = self._metadata.image, list[MissingPartition]()
+        image = self._metadata.image
+        missing = list[MissingPartition]()
         for one in wanted:
             if one.group not in image.groups:
                 self._enter(one, Gone())
@@ -270,7 +271,8 @@ class BackupJob:
     # -- partitions --------------------------------------------------------------------------------------------------
 
     def _enter(self, one: PartitionTask, state: State) -> None:
-        before, one.state = one.state, state
+        before = one.state
+        one.state = state
         self.progress.states += isinstance(state, StateRead | Copied) - isinstance(before, StateRead | Copied)
         self.progress.done += isinstance(state, Copied) - isinstance(before, Copied)
         self.on_progress(self.progress)
@@ -278,14 +280,16 @@ class BackupJob:
     async def _take_states(self, stage: Sequence[PartitionTask]) -> None:
         """Read the state snapshots of these partitions. Failed reads are retried together for a while."""
         now = asyncio.get_running_loop().time
-        left, until = [one for one in stage if one.is_readable], inf
+        left = [one for one in stage if one.is_readable]
+        until = inf
         while True:
             for one in left:
                 self._enter(one, Pending())
             ends = await self._find_ends(left)
             await each(ends.items(), lambda found: self._take_state(*found), self.at_once)
             # The time counts from the first failure, because a slow destination can make the first attempt long.
-            left, until = [one for one in left if isinstance(one.state, Unreadable)], min(until, now() + TIMEOUT_S)
+            left = [one for one in left if isinstance(one.state, Unreadable)]
+            until = min(until, now() + TIMEOUT_S)
             self.progress.waiting_for = left[0].name if left else ""
             self.on_progress(self.progress)
             if not left or now() >= until:
@@ -322,7 +326,8 @@ class BackupJob:
         is asked last."""
         earlier = self._out.earlier(one.group) if one.may_extend else None
         if earlier is not None and await self._logs.can_fill_gap(one.group, earlier):
-            earlier, one.may_extend = None, False
+            earlier = None
+            one.may_extend = False
         state: State
         if earlier is not None and (earlier.head.meta.index, earlier.head.chain) == end:
             file = earlier.reuse()

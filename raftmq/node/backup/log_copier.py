@@ -36,11 +36,13 @@ class _Position:
 
     def advance(self, entries: Sequence[LogEntry]) -> bool:
         """Move past `entries` and return True, if they continue the log."""
-        index, chain = self.index, self.chain
+        index = self.index
+        chain = self.chain
         for entry in entries:
             if entry.index != index + 1 or (chain is not None and not chain_follows(chain, entry)):
                 return False
-            index, chain = entry.index, entry.chain
+            index = entry.index
+            chain = entry.chain
         self.index, self.chain, self.next_offset = index, chain, entries[-1].next_offset
         return True
 
@@ -53,13 +55,17 @@ class LogCopier:
     """
 
     def __init__(self, read: Read, destination: Destination, failed_at: dict[GroupId, LogIndex]) -> None:
-        self._read, self._destination, self._failed_at = read, destination, failed_at
+        self._read = read
+        self._destination = destination
+        self._failed_at = failed_at
 
     async def copy(self, task: PartitionTask, state: StateRead) -> Copied | None:
         """Return None if the state must be read again, because entries were removed from the log since then, or do not
         continue the earlier copy.
         """
-        head, earlier, last = state.head, state.earlier, state.head.meta.index
+        head = state.head
+        earlier = state.earlier
+        last = state.head.meta.index
         at = _Position(head.raft_start - 1, head.anchor.chain)
         lost: list[LostRecords] = []
         if earlier is not None:
@@ -128,4 +134,6 @@ class LogCopier:
         else:
             first_offset, number = max(at.next_offset, int(loss["lost_first_offset"])), task.partition.partition
             lost.append(LostRecords(task.group, task.topic.name, number, at.index + 1, last, first_offset, next_offset))
-        at.index, at.chain, at.next_offset = last, None, next_offset
+        at.index = last
+        at.chain = None
+        at.next_offset = next_offset

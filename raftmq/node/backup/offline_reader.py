@@ -81,7 +81,8 @@ class DiskSource:
         """Yield the state at the end of the log: the state that was written last, with the later log entries applied.
         For a compacted partition and for the metadata, also yield the compacted segment, if any, and the log."""
         row = self._row(group_id)
-        end, machine = self._end(row), load_machine(machine_of, row, self._logs)
+        end = self._end(row)
+        machine = load_machine(machine_of, row, self._logs)
         for entry in self._logs.scan_headers(row.generation, LogIndex(machine.applied_index + 1)):
             machine.apply(entry)
         _, membership = row.memberships[-1]
@@ -97,7 +98,8 @@ class DiskSource:
             yield encode_part(part).SerializeToString()
         if base is None and group_id != CONTROLLER_GROUP:
             return
-        offset, index = Offset(0), row.raft_start
+        offset = Offset(0)
+        index = row.raft_start
         while records := read_part(self._logs, row.generation, offset, PART_BYTES):
             offset = Offset(records[-1][0] + 1)
             yield encode_part(SnapshotSegment(records)).SerializeToString()

@@ -66,7 +66,8 @@ def export_topic(
 
     def rows() -> Iterator[tuple[int, Placed]]:
         for held in partitions:
-            number, malformed = held.partition.partition, list[int]()
+            number = held.partition.partition
+            malformed = list[int]()
             yield from ((number, one) for one in committed_records(backup, held, result.outcomes, malformed.append))
             result.malformed += [(number, offset) for offset in malformed]
 
@@ -99,6 +100,7 @@ def _row_groups(records: Iterable[tuple[int, Placed]]) -> Iterator[list[tuple[An
         size += _ROW_OVERHEAD_BYTES + record.ByteSize() + _HEADER_OVERHEAD_BYTES * len(headers)
         if size >= ROW_GROUP_BYTES:
             yield rows
-            rows, size = [], 0
+            rows = []
+            size = 0
     if rows:
         yield rows

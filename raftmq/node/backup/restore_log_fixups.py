@@ -120,7 +120,8 @@ def _coordinator_changes(machine: TransactionsMachine, outcomes: Outcomes) -> It
     Producers that keep their epoch from one transaction to the next are fenced. One that outlives the restore could
     otherwise commit the rest of a transaction that it began in the old cluster, after the backup."""
     for name, row in sorted(machine.transactions.items()):
-        is_open, end = row.state is State.OPEN, row.ended
+        is_open = row.state is State.OPEN
+        end = row.ended
         keeps_epoch = not is_open and end is not None and end.is_of(row.producer_id, row.epoch)
         is_forgotten = name in outcomes.outdated or ((is_open or keeps_epoch) and row.epoch + 1 >= EPOCH_MAX)
         if is_open:

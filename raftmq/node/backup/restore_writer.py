@@ -102,7 +102,8 @@ def _began(restore_id: str) -> datetime:
 
 def plan_restore(backup: Backup, cluster: ClusterConfig, restore_id: str) -> RestorePlan:
     """Plan the new cluster. Every host comes to the same plan. Raises DamagedBackup, NoBackup."""
-    manifest, image = backup.manifest, backup.metadata.image
+    manifest = backup.manifest
+    image = backup.metadata.image
     began_ms = int(_began(restore_id).timestamp() * 1000)
     # Hosts that exclude different topics must not form one cluster.
     backup_id = " ".join([manifest.backup_id, *(str(topic.topic_id) for topic in backup.excluded)])
@@ -191,9 +192,11 @@ def fill(
 ) -> tuple[int, int]:
     """Write the metadata and all replicas of `node` to its empty disk. Returns the number of partitions and of
     bytes."""
-    me, writer = plan.disks[node], BulkWriter(store, on_progress)
+    me = plan.disks[node]
+    writer = BulkWriter(store, on_progress)
     _write_metadata(writer, backup, plan)
-    held, ends = _write_empty(writer, backup, plan, me), backup.ends()
+    held = _write_empty(writer, backup, plan, me)
+    ends = backup.ends()
     gap = RestoreGap(plan.formation.backup_ms, plan.formation.restored_ms)
     for partition in backup.partitions:
         group = partition.partition.group
@@ -233,7 +236,8 @@ def _write_empty(writer: BulkWriter, backup: Backup, plan: RestorePlan, me: Repl
     """
     written = 0
     for missing in backup.missing:
-        group, kind = GroupId(missing.group), backup.metadata.image.topics[missing.topic].kind
+        group = GroupId(missing.group)
+        kind = backup.metadata.image.topics[missing.topic].kind
         members = plan.members(group)
         if me in members.all:
             writer.write([PutReplica(fresh_row(group, Generation(group + 1), members, kind=kind))])

@@ -46,7 +46,8 @@ def _dead_letter_hops(image: MetadataImage) -> Counter[str]:
         following[f"/{name}"] = [*bound, f"/{exchange.effective_alternate}"]
     # Depth-first search: a node finishes after all nodes that it leads to, except for its ancestors.
     finished: dict[str, int] = {}
-    seen, path = set[str](), [("", iter(sources))]
+    seen = set[str]()
+    path = [("", iter(sources))]
     while path:
         if (place := next(path[-1][1], None)) is None:
             finished[path.pop()[0]] = len(finished)

@@ -113,7 +113,9 @@ class _Resolver:
         self._producers: dict[ProducerId, _Producer] = {}
         self._last_entry_ms: dict[Participant, int] = {}
         self._commits: dict[tuple[Participant, ProducerId], Position] = {}
-        self._outdated, self._partial, self._unverified = set[str](), set[str](), set[str]()
+        self._outdated = set[str]()
+        self._partial = set[str]()
+        self._unverified = set[str]()
 
     def run(self) -> Outcomes:
         for held in self._backup.partitions:
@@ -130,7 +132,8 @@ class _Resolver:
             self._read_markers()
         for producer_id, producer in self._producers.items():
             self._decide(producer_id, producer)
-        partial, unverified = tuple(sorted(self._partial)), tuple(sorted(self._unverified - self._partial))
+        partial = tuple(sorted(self._partial))
+        unverified = tuple(sorted(self._unverified - self._partial))
         return Outcomes(self._commits, frozenset(self._outdated), partial, unverified)
 
     def _producer(self, producer_id: int) -> _Producer:
@@ -157,7 +160,8 @@ class _Resolver:
                 if change.producer_id and (change.producer_id, change.producer_epoch) != (producer_id, epoch):
                     continue
                 del opened[name]
-                producer, end = self._producer(producer_id), Position(epoch + 1, 0)
+                producer = self._producer(producer_id)
+                end = Position(epoch + 1, 0)
                 if isinstance(change, commands.End) and change.keep_epoch:
                     past = producer.decisions
                     number = past[-1].end.number if past and past[-1].epoch == epoch else 0
@@ -178,10 +182,12 @@ class _Resolver:
         """
         for producer_id, step in coordinator_steps(row).items():
             producer = self._producer(producer_id)
-            producer.name, producer.coordinator = name, step
+            producer.name = name
+            producer.coordinator = step
         if (end := row.ended) is None:
             return
-        decisions, position = self._producer(end.producer_id).decisions, Position(end.epoch_after, end.number)
+        decisions = self._producer(end.producer_id).decisions
+        position = Position(end.epoch_after, end.number)
         if end.number and decisions and decisions[-1].end.epoch == end.epoch:
             truncated = end.number - decisions[-1].end.number
             for decision in decisions:
@@ -213,7 +219,8 @@ class _Resolver:
     # -- deciding ----------------------------------------------------------------------------------------------------
 
     def _decide(self, producer_id: ProducerId, producer: _Producer) -> None:
-        name, undecided = producer.name or f"producer {producer_id}", producer.open_in
+        name = producer.name or f"producer {producer_id}"
+        undecided = producer.open_in
         for decision in producer.decisions:
             waiting = {where for where in decision.participants if not producer.has_ended(where, decision)}
             open_in = {where for where in waiting if where in undecided and undecided[where].epoch == decision.epoch}

@@ -78,7 +78,8 @@ def group_step(machine: GroupsMachine, name: str, producer_id: ProducerId) -> St
     """Return how far a transactional producer has progressed, as seen by one consumer group. For an open transaction
     the result is a lower bound, because the group sees only the transactions that it takes part in.
     """
-    state, group = machine.producers[name, producer_id], machine.groups.get(name)
+    state = machine.producers[name, producer_id]
+    group = machine.groups.get(name)
     is_open = group is not None and bool(group.pending.of(producer_id))
     return Step(Position(state.epoch, state.last_end), Phase.WROTE if is_open else Phase.MARKED)
 
@@ -101,7 +102,8 @@ def coordinator_steps(row: Transaction) -> dict[ProducerId, Step]:
     """Return the progress that the transaction coordinator has recorded for a transactional id, keyed by producer id.
     The previous producer id is included if it was just replaced because it ran out of epochs.
     """
-    end, phase = row.ended, Phase.DECIDED if row.state.is_ending else Phase.SETTLED
+    end = row.ended
+    phase = Phase.DECIDED if row.state.is_ending else Phase.SETTLED
     steps = {} if end is None else {end.producer_id: Step(Position(end.epoch_after, end.number), phase)}
     number = end.number if end is not None and end.is_of(row.producer_id, row.epoch) else 0
     steps[row.producer_id] = Step(Position(row.epoch, number), Phase.OPENED if row.state is State.OPEN else phase)

@@ -270,7 +270,8 @@ class AccessService:
         self, request: rules_pb2.ListRulesRequest, context: CallContext
     ) -> rules_pb2.ListRulesResponse:
         await self._view.until_replayed(context)
-        authorizer, rules = self._authorizer, all_rules(self._view.image.rules)
+        authorizer = self._authorizer
+        rules = all_rules(self._view.image.rules)
         if not request.include_bindings:
             rules = [rule for rule in rules if rule.resource in BASIC_RESOURCES]
         return rules_pb2.ListRulesResponse(

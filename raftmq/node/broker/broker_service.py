@@ -204,7 +204,8 @@ class Producers:
         self, request: broker_pb2.DescribeProducersRequest, context: CallContext
     ) -> broker_pb2.DescribeProducersResponse:
         """Describe the producers of partitions that this node leads."""
-        topic, page = self._view.topic(request.topic), _Page.of(request)
+        topic = self._view.topic(request.topic)
+        page = _Page.of(request)
 
         async def remembered(number: int) -> broker_pb2.PartitionProducers:
             return await self._producer_page(topic.partitions[number], page, context)
@@ -245,7 +246,8 @@ class Producers:
         if replica is None:
             raise NotLeader("this node no longer has a replica of the partition")
         assert isinstance(replica.machine, PartitionMachine), "a topic's partitions hold records"
-        remembered, machine = replica.machine.producers, replica.machine
+        remembered = replica.machine.producers
+        machine = replica.machine
         answer = broker_pb2.PartitionProducers(partition=partition.partition, leader_epoch=bounds.term)
         for producer, state in page.of_partition(partition.partition, machine):
             info = answer.producers.add(producer_id=producer, producer_epoch=state.epoch)

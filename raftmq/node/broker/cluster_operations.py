@@ -82,7 +82,8 @@ class OperationService:
         """Start a long-running cluster operation, such as adding or draining a node, or only describe it in a
         dry run.
         """
-        operations, validate_only = self._operations, request.validate_only
+        operations = self._operations
+        validate_only = request.validate_only
         timeout_ms = context.within(DECISION_LIMIT_MS)
         match request:
             case cluster_pb2.AddNodeRequest(node_id=node, peer_host=host, peer_port=port):
@@ -101,7 +102,8 @@ class OperationService:
                 wanted = list(map(NodeId, nodes))
                 begun = operations.reassign(topic, partition, wanted, timeout_ms, validate_only=validate_only)
             case _:
-                source, target = NodeId(request.from_node_id), NodeId(request.to_node_id)
+                source = NodeId(request.from_node_id)
+                target = NodeId(request.to_node_id)
                 begun = operations.move_replica(
                     request.topic, request.partition, source, target, timeout_ms, validate_only=validate_only
                 )
@@ -343,7 +345,8 @@ class BackupService:
 
     async def read_log(self, request: backup_pb2.ReadLogRequest, _context: CallContext) -> backup_pb2.ReadLogResponse:
         group_id = GroupId(request.group_id)
-        first, last = LogIndex(request.first_index), LogIndex(request.last_index)
+        first = LogIndex(request.first_index)
+        last = LogIndex(request.last_index)
         found = await self._copies.entries(group_id, first, last, request.max_bytes or PART_BYTES)
         part = encode_part(found.entries).SerializeToString() if found.entries.entries else b""
         return backup_pb2.ReadLogResponse(header=self._view.header(group_id), part=part, start_index=found.start)

@@ -259,9 +259,14 @@ class ClusterService:
         """Return the part of the DescribeCluster response that only this node knows, such as its version, health and
         connections to peers.
         """
-        nodes, health, security, controller = self._nodes, self._health, self._security, self._view.controller
-        acl_dry_run, watch = security.acl_dry_run, security.tls.certificate_watch
-        gone, expires_s = removed_nodes(controller.image), security.tls.expires_s()
+        nodes = self._nodes
+        health = self._health
+        security = self._security
+        controller = self._view.controller
+        acl_dry_run = security.acl_dry_run
+        watch = security.tls.certificate_watch
+        gone = removed_nodes(controller.image)
+        expires_s = security.tls.expires_s()
         return cluster_pb2.NodeView(
             software_version=__version__,
             links=[
@@ -295,7 +300,8 @@ class ClusterService:
         )
 
     def _version(self) -> cluster_pb2.ClusterVersion:
-        standing, hold = self._view.controller.version_standing(), self._view.controller.upgrade.hold()
+        standing = self._view.controller.version_standing()
+        hold = self._view.controller.upgrade.hold()
         version = cluster_pb2.ClusterVersion(
             version=standing.version,
             newest=standing.newest,
@@ -365,7 +371,8 @@ class ClusterService:
 
     async def _state(self, replica: Replica, at: LogIndex) -> cluster_pb2.ReplicaState:
         """Describe a replica. The topic name is empty for the metadata Raft group and for a deleted topic."""
-        status, peers = replica.node.status(), {}
+        status = replica.node.status()
+        peers = {}
         if status.role is Role.LEADER:
             peers = {member.node: peer for member, peer in sorted(status.peers.items())}
         topic, partition = self._view.image.groups.get(replica.id, ("", 0))
@@ -393,7 +400,8 @@ class ClusterService:
         index = at if 0 < at <= replica.node.last_index else replica.node.commit_index
         chain = await asyncio.to_thread(chain_at, replica, index, self._store)
         if chain is not None:
-            state.chain_hash, state.chain_index = chain, index
+            state.chain_hash = chain
+            state.chain_index = index
         return state
 
     # -- TransferLeader --------------------------------------------------------------------------------------------

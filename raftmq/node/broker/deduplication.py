@@ -51,7 +51,8 @@ class ProduceOnce:
         """
         if request.HasField("partition"):
             return await self._producing.produce(request, context)
-        topic, dispatcher = self._view.topic(request.topic), self._dispatcher
+        topic = self._view.topic(request.topic)
+        dispatcher = self._dispatcher
         parts = await self._parts(request, topic, context)
         if len(parts) == 1:
             return await dispatcher.call(rpc_methods.PRODUCE, parts[0].request, context)

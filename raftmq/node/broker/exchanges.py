@@ -221,7 +221,8 @@ class PublishMethod:
         These queues do not deduplicate by message id, so they are skipped if a topic returned an error that makes the
         client retry.
         """
-        result, batch = exchanges_pb2.TopicResult(topic=TRANSIENT_QUEUES), request.batch
+        result = exchanges_pb2.TopicResult(topic=TRANSIENT_QUEUES)
+        batch = request.batch
         try:
             if any(one.HasField("error") and grpc_status.from_message(one.error).retriable for one in appended):
                 raise Unavailable(
@@ -367,7 +368,8 @@ class ExchangeService:
     async def declare_exchange(
         self, request: exchanges_pb2.DeclareExchangeRequest, context: CallContext
     ) -> exchanges_pb2.DeclareExchangeResponse:
-        name, label = request.name, request.label
+        name = request.name
+        label = request.label
         if request.HasField("replaced_label"):
             decide = partial(decisions.relabel_exchange, name=name, before=request.replaced_label, label=label)
         else:

@@ -114,7 +114,8 @@ class FetchMethod:
             fetched = await local_partitions.fetch(
                 group, offset, max_bytes, min_bytes, context.wait_ms(wait_ms), sight, memory=memory
             )
-        batches, bounds = fetched.batches, fetched.bounds
+        batches = fetched.batches
+        bounds = fetched.bounds
         if sight is Visibility.ALL and not request.with_aborted:
             batches = [batch for batch in batches if not is_marker(batch)]
         response = broker_pb2.FetchResponse(
@@ -129,7 +130,8 @@ class FetchMethod:
         if request.plain_records:
             await unpack(response, batches, request.offset, max_bytes, memory)
             return response
-        tells_gaps, position = request.kafka_batches and not request.with_aborted, int(offset)
+        tells_gaps = request.kafka_batches and not request.with_aborted
+        position = int(offset)
         expanded = 0
         for row in batches:
             if tells_gaps:

@@ -180,7 +180,8 @@ class LagWatch:
         readers = self._readers(groups, image, topics)
         ends = await self._ask({key: OFFSET_MAX for _, committed in readers for key in committed}, topics)
         found: list[tuple[str, str, int, Lag]] = []
-        before, self._appended_ms = self._appended_ms, {}
+        before = self._appended_ms
+        self._appended_ms = {}
         for name, committed in readers:
             firsts = {key: max(offset, ends[key].log_start_offset) for key, offset in committed.items() if key in ends}
             behind = {key: first for key, first in firsts.items() if first < ends[key].high_watermark}
@@ -206,7 +207,8 @@ class LagWatch:
         groups: Iterable[ConsumerGroup], image: MetadataImage, topics: Mapping[int, TopicRecord]
     ) -> list[tuple[str, dict[TopicPartition, int]]]:
         """Return each consumer group's name and committed offsets, for the partitions that have lag metrics."""
-        readers, left = [], SERIES_MAX
+        readers = []
+        left = SERIES_MAX
         for group in groups:
             if not left:
                 break
@@ -369,7 +371,8 @@ class GroupAdminService:
         topic = self._view.topic(request.topic.topic, "topic.topic", request.topic.topic_id)
         keys = tuple(TopicPartition(topic.topic_id, number) for number in self._numbers(request.topic, topic))
         machine = await self._coordinator.confirmed(at, context.within(LIMIT_MS))
-        group, unread_in = machine.groups.get(request.group), 0
+        group = machine.groups.get(request.group)
+        unread_in = 0
         if group is not None and group.size and self._view.image.cluster_version >= OFFSETS_LEFT:
             if group.reads(topic.topic_id, topic.name):
                 raise GroupNotEmpty(
@@ -411,7 +414,8 @@ def _wanted(request: groups_pb2.ResetOffsetsRequest, bounds: broker_pb2.Partitio
 
 
 def _partition(group: ConsumerGroup, key: TopicPartition, topic: str, lag: Lag | None) -> groups_pb2.GroupPartition:
-    owner, committed = group.owners.get(key), group.offsets.get(key)
+    owner = group.owners.get(key)
+    committed = group.offsets.get(key)
     described = groups_pb2.GroupPartition(
         topic=topic, partition=key.partition, member_id="" if owner is None else owner.member_id
     )
@@ -427,7 +431,8 @@ def _partition(group: ConsumerGroup, key: TopicPartition, topic: str, lag: Lag |
 
 def _classic_members(group: ConsumerGroup) -> list[groups_pb2.GroupMember]:
     """Return the members that use the Kafka protocol. They agree on their assignments among themselves."""
-    assignments, members = {} if group.classic is None else assignments_of(group.classic), []
+    assignments = {} if group.classic is None else assignments_of(group.classic)
+    members = []
     for member in sorted(classic_to_proto(group.classic).members, key=lambda member: member.member_id):
         assignment = sorted(assignments.get(member.member_id, {}).items())
         described = groups_pb2.GroupMember(

@@ -46,8 +46,10 @@ TOPICS_MAX = 10_000
 OFFSETS_MAX = 10_000
 METADATA_BYTES_MAX = 4_096
 COMMIT_BYTES_MAX = 512 * 1024
-SESSION_DEFAULT_MS, REBALANCE_DEFAULT_MS = 30_000, 60_000
-_TIMEOUT_MIN_MS, _TIMEOUT_MAX_MS = 1_000, 3_600_000
+SESSION_DEFAULT_MS = 30_000
+REBALANCE_DEFAULT_MS = 60_000
+_TIMEOUT_MIN_MS = 1_000
+_TIMEOUT_MAX_MS = 3_600_000
 WAIT_MAX_MS = 60_000
 
 
@@ -380,7 +382,8 @@ class GroupService:
         async def enlist() -> None:
             await self._view.transactions.enlist(transaction, [], [request.group], context.within(LIMIT_MS))
 
-        producer_id, epoch = ProducerId(transaction.producer_id), transaction.producer_epoch
+        producer_id = ProducerId(transaction.producer_id)
+        epoch = transaction.producer_epoch
         commit = replace(commit, producer_id=producer_id, producer_epoch=epoch)
         timeout_ms = context.within(LIMIT_MS)
         return await self._coordinator.commit_enlisted(at, request.group, commit, enlist, timeout_ms)
@@ -409,7 +412,8 @@ class GroupService:
                     f"member epoch {request.member_epoch} is higher than the consumer group's current epoch",
                     field="member_epoch",
                 )
-        names, wanted = self.names(), self._wanted(request)
+        names = self.names()
+        wanted = self._wanted(request)
         if request.member_id:
             assigned = group.assigned(request.member_id)
             mine = [key for key in assigned if group.owners[key].since <= request.member_epoch]

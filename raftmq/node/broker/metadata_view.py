@@ -187,10 +187,12 @@ class MetadataView:
             self.expect_writable(topic)
         image = self.controller.image
         if image is not self._limits_image:
-            self._limits_image, self._limits = image, {}
+            self._limits_image = image
+            self._limits = {}
         known = self._limits.get(topic.topic_id)
         if known is None or known[0] is not topic:
-            groups, settings = image.queue_groups_of(topic.topic_id), topic.settings
+            groups = image.queue_groups_of(topic.topic_id)
+            settings = topic.settings
             limiting = limiting_groups(groups) if groups else ()
             limits = TopicLimits(settings.min_in_sync_replicas, settings.max_batch_bytes, settings.depth, limiting)
             known = self._limits[topic.topic_id] = topic, limits
@@ -248,7 +250,8 @@ class MetadataView:
         assert find is not None
 
         def target(request: Any) -> Responders:
-            image, leader = self.controller.image, self.controller.controller()
+            image = self.controller.image
+            leader = self.controller.controller()
             node = None if leader is None or image.cluster_version >= version else image.nodes.get(leader[0])
             if node is not None and node.max_cluster_version < version and needs(request):
                 raised_to(version, image, ())
@@ -388,7 +391,8 @@ class RoundRobin:
 
     def next(self, topic: TopicRecord) -> PartitionId:
         """Return the next partition, round-robin, that this node knows to have a leader."""
-        turn, count = self._taken[topic.name], len(topic.partitions)
+        turn = self._taken[topic.name]
+        count = len(topic.partitions)
         self._taken[topic.name] += 1
         order = [topic.partitions[(turn + step) % count] for step in range(count)]
         led = (partition for partition in order if self._replicas.leader_of(partition.group) is not None)

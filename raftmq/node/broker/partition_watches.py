@@ -83,5 +83,6 @@ class PartitionWatches:
         watch = self._watches.get((partition, key))
         if watch is None or watch.task is not asyncio.current_task():
             return False
-        was_used, watch.is_used = watch.is_used, False
+        was_used = watch.is_used
+        watch.is_used = False
         return was_used

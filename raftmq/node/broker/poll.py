@@ -182,7 +182,8 @@ class PollMethod:
         """Clamp each offset in `starts` to its partition's start and end offsets, omitting partitions whose leaders do
         not respond immediately.
         """
-        dispatcher, at_once = self._dispatcher, replace(context, wait_for_leader=False)
+        dispatcher = self._dispatcher
+        at_once = replace(context, wait_for_leader=False)
         requests: list[SubRequest] = []
         for partition in assigned:
             request = broker_pb2.ListOffsetsRequest(
@@ -202,7 +203,8 @@ class PollMethod:
         def merge(answers: Answers[SubRequest, broker_pb2.ListOffsetsResponse]) -> list[ReadPosition]:
             positions = []
             for part, answer in answers:
-                topic, topic_id = part.request.topic, part.request.topic_id
+                topic = part.request.topic
+                topic_id = part.request.topic_id
                 for partition in () if isinstance(answer, RaftmqError) else answer.partitions:
                     start = starts.get((topic, partition.partition), partition.group_start_offset)
                     offset = max(start, partition.log_start_offset)

@@ -120,7 +120,8 @@ class _Pipeline:
         except Exception as error:  # noqa: BLE001  one bad request must not end the stream
             settle(partial(_raise, error))
             return
-        before, looking = self._newest.get(partition), self._looking.get(partition)
+        before = self._newest.get(partition)
+        looking = self._looking.get(partition)
         task = self._newest[partition] = asyncio.create_task(
             self._append(produce, before, looking, responders, context, settle), name="produce-stream-batch"
         )
@@ -186,19 +187,24 @@ class _Pipeline:
         has finished and no request is in flight.
         """
         reader.add_done_callback(lambda _: self._has_results.wake())
-        results, is_first = self._results, True
+        results = self._results
+        is_first = True
         while self._count or not reader.done():
             if not results:
                 await self._has_results.wait()
                 continue
             correlation_id, outcome, size, taken = results.popleft()
-            message, count = self._told(correlation_id, outcome), 1
+            message = self._told(correlation_id, outcome)
+            count = 1
             while results and self._joins:
                 correlation_id, outcome, its_size, its_taken = results.popleft()
                 message.more.append(self._told(correlation_id, outcome))
-                count, size, taken = count + 1, size + its_size, taken + its_taken
+                count = count + 1
+                size = size + its_size
+                taken = taken + its_taken
             if is_first:
-                message.accepts_more, is_first = True, False
+                message.accepts_more = True
+                is_first = False
             await self._stream.send(message)
             self._count -= count
             self._bytes -= size
@@ -224,7 +230,8 @@ def _split(message: broker_pb2.ProduceStreamRequest) -> list[tuple[Request, int]
 
     They are copies, so that a request in flight does not keep the memory of the others.
     """
-    count, size = 1 + len(message.more), message.ByteSize()
+    count = 1 + len(message.more)
+    size = message.ByteSize()
     if count > IN_FLIGHT_MAX or size > JOINED_BYTES_MAX:
         raise MessageTooLarge(
             f"the message joins {count} requests in {size} bytes, but the limits are {IN_FLIGHT_MAX} requests and "

@@ -160,7 +160,8 @@ class TransactionService:
         self, request: transactions_pb2.EnlistRequest, context: CallContext
     ) -> transactions_pb2.EnlistResponse:
         transaction = request.transaction
-        at, partitions = self.coordinator_of(transaction.id), list[TopicPartition]()
+        at = self.coordinator_of(transaction.id)
+        partitions = list[TopicPartition]()
         for position, named in enumerate(request.partitions):
             topic = self._view.topic(named.topic, f"partitions[{position}].topic", named.topic_id)
             self._view.partition(topic, named.partition, f"partitions[{position}].partition")

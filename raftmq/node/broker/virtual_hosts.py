@@ -59,7 +59,8 @@ class VirtualHostMethods:
         self, _request: admin_pb2.ListVirtualHostsRequest, context: CallContext
     ) -> admin_pb2.ListVirtualHostsResponse:
         await self._view.until_replayed(context)
-        image, sees = self._view.image, self._dispatcher.sees(context.caller)
+        image = self._view.image
+        sees = self._dispatcher.sees(context.caller)
         topics = Counter(
             prefix_of(name)
             for name, topic in image.topics.items()

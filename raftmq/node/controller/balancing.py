@@ -78,7 +78,8 @@ class Balancer:
         if course is None or self._clock.tick() < course.resumes:
             return []
         begun: dict[GroupId, Event] = {}
-        slots, size = MoveSlots(image, operation, course.size), 0
+        slots = MoveSlots(image, operation, course.size)
+        size = 0
         for move in _due(image, course.plan):
             if size > self._bytes_per_s:
                 break
@@ -133,7 +134,8 @@ def _due(image: MetadataImage, plan: BalancePlan) -> list[PlannedMove]:
     """Return the planned moves that are in progress or can still be made."""
     due: list[PlannedMove] = []
     for move in plan.moves:
-        found, to = image.partition(move.group), image.nodes.get(move.target.node)
+        found = image.partition(move.group)
+        to = image.nodes.get(move.target.node)
         if found is None or to is None or to.id != move.target or to.fenced or to.leaving:
             continue
         replicas = found[1].replicas

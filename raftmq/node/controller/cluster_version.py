@@ -43,7 +43,8 @@ class Upgrade:
             return
         rising = feature_gates.common(self._controller.image, self._controller.members())
         if rising != self._next:
-            self._next, self._since = rising, now
+            self._next = rising
+            self._since = now
             if (hold := self.hold()) is not None:
                 _log.info("the cluster version is held back", version=hold.version, rises_in_ms=hold.rises_in_ms)
 
@@ -51,7 +52,8 @@ class Upgrade:
         """Return why the cluster version is being held back although all nodes support a newer one, or None if this
         node knows no reason.
         """
-        image, beats = self._controller.image, self._heartbeats
+        image = self._controller.image
+        beats = self._heartbeats
         windows = {node: beats.peer(node).downgrade_window_ms for node in image.nodes}
         windows[self._controller.node_id] = beats.downgrade_window_ms
         return feature_gates.hold(image, self._controller.members(), windows, self._now - self._since)

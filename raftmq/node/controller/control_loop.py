@@ -146,7 +146,8 @@ class ControlLoop:
             return
         known = image.nodes.get(self._me.id.node)
         if known is not None and known.id == self._me.id and image.replay(self._me).nodes == image.nodes:
-            self._registered_in, self.rejection = image, ""
+            self._registered_in = image
+            self.rejection = ""
             return
         if self._controller.is_removed:
             raise NotReady("this node was removed from the cluster: stop it")
@@ -163,7 +164,8 @@ class ControlLoop:
 
     def _leave_bad_disks(self) -> None:
         """Move leaderships off this node while its disk is low on space or too slow."""
-        now, replicas = self._clock.tick(), self._replicas
+        now = self._clock.tick()
+        replicas = self._replicas
         is_short = replicas.heartbeats.disk is not DiskLevel.AMPLE
         bad = replicas.led if is_short else [group.id for group in replicas.unwritten() if self._lags(group, now)]
         if not bad:
@@ -186,7 +188,9 @@ class ControlLoop:
         A node that cannot keep up harms its clients more than a second failover would. A process that has passed a
         partition on again, as it does with a slow disk, gets it back only after the usual rest.
         """
-        image, me, replicas = self._controller.image, self._controller.node_id, self._replicas
+        image = self._controller.image
+        me = self._controller.node_id
+        replicas = self._replicas
         now = self._clock.tick()
         self._returned = {key: until for key, until in self._returned.items() if until > now}
         boots = {node_id: node.boot_count for node_id, node in image.nodes.items()}
@@ -242,7 +246,8 @@ class ControlLoop:
             return
         now = self._clock.tick()
         self._resting = {group: until for group, until in self._resting.items() if until > now}
-        image, news = self._controller.image, self._replicas.leader_news
+        image = self._controller.image
+        news = self._replicas.leader_news
         if self._balanced[0] is image.topics and self._balanced[1] == news:
             return
         leaders = self._controller.leaders()
@@ -283,7 +288,8 @@ class ControlLoop:
 
 def registration(config: NodeConfig, disk: ReplicaId, boot: BootCount) -> NodeRegistered:
     """Return a node's registration, from its configuration and the version of this code."""
-    client, peer = config.client_address, config.peer_address
+    client = config.client_address
+    peer = config.peer_address
     return NodeRegistered(
         id=disk,
         boot_count=boot,

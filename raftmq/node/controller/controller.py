@@ -355,7 +355,8 @@ class Controller:
         """Return the nodes that seem to be down, which includes those that the metadata does not mark as down (fenced)
         yet.
         """
-        replicas, timeout_ms = self._replicas, self._config.timeouts.election_timeout_ms
+        replicas = self._replicas
+        timeout_ms = self._config.timeouts.election_timeout_ms
         return [
             number
             for number, node in image.nodes.items()
@@ -454,7 +455,8 @@ class Controller:
 
     async def _handle_internal_topic(self, kind: TopicKind, _request: Empty, timeout_ms: int) -> Empty:
         self._leading()
-        replicas, partitions = self._policy.replication_factor, self.internal_partitions
+        replicas = self._policy.replication_factor
+        partitions = self.internal_partitions
         self._expect_nodes(replicas)
         await self.decide(lambda image: create_internal_topic(image, kind, replicas, partitions), timeout_ms)
         return Empty()

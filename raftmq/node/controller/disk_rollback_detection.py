@@ -320,7 +320,8 @@ class DiskEpochs:
                 "different disk",
                 field="witness_store",
             )
-        disk, shown = StoreId(message.disk.store), from_message(Epoch, message.shown)
+        disk = StoreId(message.disk.store)
+        shown = from_message(Epoch, message.shown)
         confirmed = from_message(Epoch, message.confirmed) if message.HasField("confirmed") else None
         held = self._row.witnessed.get(disk)
         if held is not None and not _knows(held, confirmed, shown):

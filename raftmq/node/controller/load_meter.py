@@ -48,7 +48,8 @@ class LoadMeter:
 
     async def handle(self, _request: Empty, _timeout_ms: int) -> peer_pb2.MeasureNodeResponse:
         """Report the free disk space, and the size and traffic of each local replica."""
-        traffic, uptime_s = self._traffic, (self._clock.tick() - self._began) // 1000
+        traffic = self._traffic
+        uptime_s = (self._clock.tick() - self._began) // 1000
         answer = peer_pb2.MeasureNodeResponse(free_bytes=self._free_bytes())
         for group_id, replica in sorted(self._replicas.groups.items()):
             moved = sum(flows[group_id].bytes for flows in (traffic.produced, traffic.fetched) if group_id in flows)
@@ -60,7 +61,8 @@ class LoadMeter:
         """Collect the measurements of all live nodes, except those that do not respond or run too old a release."""
         live = [number for number, node in sorted(image.nodes.items()) if not node.fenced]
         answers = dict(zip(live, await asyncio.gather(*map(self._ask, live)), strict=True))
-        size, traffic = dict[GroupId, int](), Counter[GroupId]()
+        size = dict[GroupId, int]()
+        traffic = Counter[GroupId]()
         for answer in answers.values():
             for replica in answer.replicas:
                 group = GroupId(replica.group)

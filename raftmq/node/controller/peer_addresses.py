@@ -87,7 +87,8 @@ class PeerAddresses:
         override = self._config.entry.peer_overrides.get(node)
         if override is not None:
             return ((override.host, override.port),)
-        registered, joining = self._image.nodes.get(node), self._image.addresses().get(node)
+        registered = self._image.nodes.get(node)
+        joining = self._image.addresses().get(node)
         found = [] if registered is None else [(registered.peer_host, registered.peer_port)]
         found += [] if joining is None else [joining]
         if node in self._config.peers:
@@ -182,7 +183,8 @@ class PeerDiscovery:
             if alone >= LOOKS_BEFORE_ASKING:
                 await self._ask_around()
             else:
-                self.missing, self.members = "", frozenset()
+                self.missing = ""
+                self.members = frozenset()
                 self._report_removed(False)
                 lost = [node for node in sorted(self._unreached()) if len(self._peers.places(node)) > 1]
                 if lost:

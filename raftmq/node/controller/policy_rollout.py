@@ -94,7 +94,8 @@ class PolicyRollout:
         self._compiled = policies
 
     async def _apply(self, policies: RankedPolicies) -> None:
-        leader, image = self._controller.controller(), self._controller.image
+        leader = self._controller.controller()
+        image = self._controller.image
         changed = set(changed_keys(self._applied, policies) if leader == self._applied_by else policies)
         self._applied_by = None  # After a failure, some records have policies that may be changed back.
 
@@ -113,7 +114,8 @@ class PolicyRollout:
         for names in batches(image.exchanges):
             await self._update(partial(updates, exchanges=names))
         if self._controller.image.ranked_policies is policies:
-            self._applied, self._applied_by = policies, leader
+            self._applied = policies
+            self._applied_by = leader
 
     async def _update(self, decide: Callable[[MetadataImage], Sequence[Event]]) -> None:
         if decide(self._controller.image):

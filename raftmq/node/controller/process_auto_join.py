@@ -56,8 +56,11 @@ class ProcessAdmission:
                         _log.warning("a process cannot join the cluster", process=process.node_id, reason=error.message)
 
     async def _admit(self, process: NodeConfig) -> None:
-        controller, node, address = self._controller, process.node_id, process.peer_address
-        image, leader = controller.image, controller.controller()
+        controller = self._controller
+        node = process.node_id
+        address = process.peer_address
+        image = controller.image
+        leader = controller.controller()
         if leader is None or not controller.is_current() or controller.node_id not in image.nodes:
             return
         if node in image.nodes or node in image.addresses() or image.cluster_version == feature_gates.NEW_CLUSTER:

@@ -15,7 +15,8 @@ from functools import lru_cache
 
 from raftmq.common.auth.producer_id_ownership import MARK_BITS, NUMBER_BITS
 
-OFFSET_MIN, OFFSET_MAX = 2**32, 2**35
+OFFSET_MIN = 2**32
+OFFSET_MAX = 2**35
 LAG_MAX = 2**24
 """The number of ids that may have been allocated since a node last heard from the controller."""
 
@@ -29,7 +30,8 @@ def id_offset(cluster_id: str) -> int:
 
 def is_foreign(producer_id: int, cluster_id: str, next_producer_id: int) -> bool:
     """Return whether another cluster must have issued `producer_id`. `next_producer_id` is that of the metadata."""
-    number, allocated = producer_id % 2**NUMBER_BITS, next_producer_id + LAG_MAX
+    number = producer_id % 2**NUMBER_BITS
+    allocated = next_producer_id + LAG_MAX
     if producer_id >> (MARK_BITS + NUMBER_BITS) or number < max(OFFSET_MIN, allocated):
         return False  # the application chose it, or an earlier release issued it
     return not 0 <= number - id_offset(cluster_id) < allocated

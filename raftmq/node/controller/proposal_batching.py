@@ -116,7 +116,9 @@ class Decisions:
 
     def _make_some(self, replica: Replica) -> None:
         assert isinstance(replica.machine, MetadataMachine)
-        image, body, made = replica.machine.image, b"", list[_Request]()
+        image = replica.machine.image
+        body = b""
+        made = list[_Request]()
         while self._waiting and len(made) < AT_ONCE and len(body) < ENOUGH_BYTES:
             request = self._waiting.popleft()
             if request.answer.done():
@@ -127,7 +129,8 @@ class Decisions:
                     # An invalid event must fail its caller now. Once committed, it would halt every node.
                     fitting, after = self._replay(image, request.outcome)
                     body += events.encode(fitting)  # concatenated protobuf messages merge into one
-                    image, request.is_proposed = after.at(LogIndex(replica.node.last_index + 1)), True
+                    image = after.at(LogIndex(replica.node.last_index + 1))
+                    request.is_proposed = True
             except Exception as error:  # noqa: BLE001  the caller gets the error
                 request.outcome = error
             if body:

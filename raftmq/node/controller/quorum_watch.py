@@ -45,7 +45,8 @@ class QuorumWatch:
     def look(self) -> None:
         """Check once. A loss is logged when two consecutive checks agree, because leaderships end one after another."""
         self._checks += 1
-        seen, before = self._lost(), self._seen
+        seen = self._lost()
+        before = self._seen
         self._seen = seen
         if seen != before or seen == self._logged:
             return

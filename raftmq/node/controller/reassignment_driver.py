@@ -101,7 +101,8 @@ class Operations:
         """
         known = self._controller.image.nodes.get(node)
         if not peer_host and not peer_port and known is not None:
-            peer_host, peer_port = known.peer_host, known.peer_port
+            peer_host = known.peer_host
+            peer_port = known.peer_port
         cluster_operations.check_address(peer_host, peer_port)
         answered = await self._who(peer_host, peer_port, "peer_host")
         return await self._begin(
@@ -247,7 +248,8 @@ class Operations:
             number = self._controller.image.next_operation_id
             preview = self._controller.preview(lambda image: decide(image, now))
             operation = preview.operations[number]
-            begun, in_sync = [one for one in preview.running() if one.id >= number], self._in_sync(preview)
+            begun = [one for one in preview.running() if one.id >= number]
+            in_sync = self._in_sync(preview)
             moves = [move for one in begun for move in moves_of(preview, one, in_sync)]
             size = (await self._measuring.survey(preview)).size if moves else {}
             return _checked(operation, self._foresee(preview, moves, size))
@@ -402,7 +404,8 @@ class Operations:
         A move to a lost disk would never end. It is rolled back, and restarted with another disk if its operation still
         needs it.
         """
-        before, after = taken(partition.replicas), taken(partition.replicas_after)
+        before = taken(partition.replicas)
+        after = taken(partition.replicas_after)
         try:
             found = await self._groups.configuration(partition.group, self._timeout_ms)
         except RaftmqError:
@@ -470,7 +473,8 @@ class Operations:
         """
         await self._replicas.barrier(CONTROLLER_GROUP, self._timeout_ms)
         image = self._controller.image
-        found, current = image.partition(partition.group), image.operations.get(operation.id)
+        found = image.partition(partition.group)
+        current = image.operations.get(operation.id)
         if found is None or current is None or found[1] != partition:
             return False
         is_shrinking = set(taken(partition.replicas_after)) < set(partition.replicas)
@@ -492,7 +496,8 @@ class Operations:
         leaving the metadata Raft group. Return "" if there is nothing.
         """
         members = self._metadata_group.membership
-        node, waits = operation.node, self._metadata_group.waits
+        node = operation.node
+        waits = self._metadata_group.waits
         known = image.nodes.get(node)
         is_non_member = known is not None and not is_vacant(known.id) and known.id not in members.all
         if operation.kind is OperationKind.ADD_NODE:
@@ -555,7 +560,8 @@ def _balanced(plan: BalancePlan, wall_ms: int) -> OperationRecord:
     why = "the cluster is balanced"
     if plan.unmoved:
         why += f"; skipped: {plan.unmoved} partitions with replicas that are not in sync, or are being moved"
-    nobody, nothing = NodeId(0), GroupId(0)
+    nobody = NodeId(0)
+    nothing = GroupId(0)
     return OperationRecord(
         0, OperationKind.BALANCE, nobody, None, nothing, nobody, "", 0, 0, wall_ms, OperationState.DONE, why, wall_ms
     )
@@ -717,7 +723,8 @@ class VoterRestorer:
     def _led_alone(self) -> dict[GroupId, PartitionRecord]:
         """Return the recovered partitions whose leader may be their only voter. If their other replicas were damaged
         and not lost, the metadata does not show that."""
-        image, notices = self._controller.image, self._replicas.leaders.values()
+        image = self._controller.image
+        notices = self._replicas.leaders.values()
         found = (image.partition(notice.group) for notice in notices if len(notice.in_sync) == 1 and era(notice.term))
         partitions = (partition for _, partition in filter(None, found))
         return {each.group: each for each in partitions if each.move is None and len(taken(each.replicas)) > 1}
@@ -735,7 +742,8 @@ class VoterRestorer:
             for partition in () if new is None else new.partitions:
                 if partition.move is None and 0 < len(taken(partition.replicas)) < len(partition.replicas):
                     self._vacant[partition.group] = partition
-        self._short, self._looked_at = dict(self._vacant), image
+        self._short = dict(self._vacant)
+        self._looked_at = image
 
     async def _step(self, partition: PartitionRecord) -> None:
         try:

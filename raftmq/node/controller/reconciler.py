@@ -50,7 +50,8 @@ def compaction(topic: TopicRecord, cluster_version: int) -> Compaction | None:
 
 def _window(topic: TopicRecord) -> Window | None:
     """Return the deduplication window for message ids of `topic`, or None if the topic predates that setting."""
-    count, age_ms = topic.settings.message_id_window_count, topic.settings.message_id_window_ms
+    count = topic.settings.message_id_window_count
+    age_ms = topic.settings.message_id_window_ms
     return Window(count, age_ms) if count and age_ms else None
 
 
@@ -151,7 +152,8 @@ class Reconciler:
         if image is self._done or not self._is_current():
             return
         if image is not self._newest:
-            before, self._newest = self._newest, image
+            before = self._newest
+            self._newest = image
             self._compare(image, self._changed_groups(before, image))
         pause_s = self._create_some(image)
         if not self._missing:
@@ -180,9 +182,11 @@ class Reconciler:
         """
         if self._new_from is None:
             self._new_from = image.next_group_id
-        replicas, deleted = self._replicas, list[GroupId]()
+        replicas = self._replicas
+        deleted = list[GroupId]()
         for group_id in group_ids:
-            found, runs = image.partition(group_id), replicas.group(group_id) is not None
+            found = image.partition(group_id)
+            runs = replicas.group(group_id) is not None
             if found is not None and replicas.me in (*found[1].replicas, *found[1].replicas_after):
                 topic = found[0]
                 compacts = compaction(topic, image.cluster_version)
@@ -206,7 +210,8 @@ class Reconciler:
         The pause is as long as the slice took, and longer if the node is already late with other work.
         """
         now = asyncio.get_running_loop().time
-        began, created = now(), list[GroupId]()
+        began = now()
+        created = list[GroupId]()
         while self._missing and len(created) < CREATED_AT_ONCE and now() - began < SLICE_S:
             topic, partition = self._missing.pop(next(iter(self._missing)))
             self._create(image, topic, partition)

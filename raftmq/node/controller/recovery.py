@@ -293,7 +293,8 @@ class Recovery:
         addresses = {node: at for node, at in sorted(self._addresses().items()) if node != self._me.node}
         request = question(self._controller.cluster_name, self._me)
         answers = await ask_all(addresses, self._identify, request, IDENTIFY_WITHIN_S)
-        there, replaced = [self._me], set[NodeId]()
+        there = [self._me]
+        replaced = set[NodeId]()
         for node, answer in answers.items():
             if answer is not None and answer.me.node == node:
                 if answer.lost_history:
@@ -392,7 +393,8 @@ class Recovery:
     # -- peer methods ------------------------------------------------------------------------------------------------
 
     async def _handle_survey(self, _request: Empty, _timeout_ms: int) -> peer_pb2.SurveyReplicasResponse:
-        replicas, now = self._replicas, self._clock.tick()
+        replicas = self._replicas
+        now = self._clock.tick()
         known = [replicas.recovering.held(replica) for replica in replicas.groups.values()]
         heartbeats = replicas.heartbeats
         heard = [
@@ -407,7 +409,8 @@ class Recovery:
     ) -> peer_pb2.RecoveryStepResponse:
         if self._stop_deletion is not None:
             await self._stop_deletion()
-        replicas, now = self._replicas, self._clock.tick()
+        replicas = self._replicas
+        now = self._clock.tick()
         terms = terms_from(request.groups)
         back = {group: term for group, (term, _) in terms.items()}
         await self._wait_for_replicas(back, timeout_ms)
@@ -417,7 +420,8 @@ class Recovery:
     async def _handle_lead_alone(
         self, request: peer_pb2.LeadAloneRequest, timeout_ms: int
     ) -> peer_pb2.RecoveryStepResponse:
-        replicas, now = self._replicas, self._clock.tick()
+        replicas = self._replicas
+        now = self._clock.tick()
         alone = terms_from(request.groups)
         await self._durably(lambda done: replicas.recovering.lead_alone(alone, now, done), timeout_ms)
         _log.warning("leading without a majority", groups=sorted(alone))

@@ -46,7 +46,8 @@ async def try_set(
 async def handle_set_share_group(
     controller: MetadataAccess, request: storage_pb2.SetShareGroup, timeout_ms: int
 ) -> Empty:
-    expected, group = from_message(ShareGroupSet, request.expected), from_message(ShareGroupSet, request.group)
+    expected = from_message(ShareGroupSet, request.expected)
+    group = from_message(ShareGroupSet, request.group)
     new = [
         SetQueueGroup(one.topic, group.name, QUEUE_GROUP_SETTINGS.from_log(one.settings))
         for one in request.new_queue_groups

@@ -204,7 +204,8 @@ class UnusedTopics:
     async def _delete_unused(self, topics: Sequence[TopicRecord]) -> None:
         """Delete each of `topics` that has been idle for long enough on every node, including nodes that are down.
         Raises RaftmqError."""
-        nodes, asked_ms = sorted(self._controller.image.nodes.values(), key=lambda node: node.id), _now_ms()
+        nodes = sorted(self._controller.image.nodes.values(), key=lambda node: node.id)
+        asked_ms = _now_ms()
         request = _packed([topic.topic_id for topic in topics])
         there = [node.id.node for node in nodes if not node.fenced]
         answers = await asyncio.gather(*(self._ask(node, request) for node in there))

@@ -108,7 +108,8 @@ class GroupPositions:
         """
         if not self._metadata.is_current():
             return  # the lists of coordinators and topics may be outdated
-        image, as_of = self._metadata.image, self._clock.tick()
+        image = self._metadata.image
+        as_of = self._clock.tick()
         if self._wanted_of[0] is not image:
             self._wanted_of = image, self._wanted(image)
         wanted = self._wanted_of[1]

@@ -393,7 +393,8 @@ class Coordinator:
         if now < self._next_rest.get(at, Tick(0)) or self._image().cluster_version < OFFSETS_EXPIRE:
             return []
         self._next_rest[at] = Tick(now + REST_LOOK_MS)
-        machine, retention = self.machine(at), self._offsets_retention_ms
+        machine = self.machine(at)
+        retention = self._offsets_retention_ms
         log_tick = self.proposals.led(at).stamp(now, self._clock.wall_ms()).log_tick
         due: list[tuple[str, Change]] = []
         for name, group in sorted(machine.groups.items()):
@@ -429,7 +430,8 @@ class Coordinator:
         """Return commands that refresh outdated topic metadata in consumer groups, or none if this node's metadata may
         be stale.
         """
-        image, machine = self._image(), self.machine(at)
+        image = self._image()
+        machine = self.machine(at)
         epochs = sum(group.epoch for group in machine.groups.values())
         checked, checked_epochs = self._checked.get(at, (None, 0))
         if (checked is image and checked_epochs == epochs) or not self._is_current():

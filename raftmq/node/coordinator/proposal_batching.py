@@ -94,7 +94,8 @@ class Proposals(Generic[ChangeT, ResultT]):
         for waiting in self._waiting.pop(at):
             if part and size + waiting.size > ENTRY_BYTES_MAX:
                 self._tasks.spawn(self._commit(at, part))
-                part, size = [], 0
+                part = []
+                size = 0
             part.append(waiting)
             size += waiting.size
         self._tasks.spawn(self._commit(at, part))

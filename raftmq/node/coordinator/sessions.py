@@ -87,7 +87,8 @@ class Sessions:
         if self._calm is not None and self._calm[0] == applied and now < self._calm[1]:
             return []
         found: list[tuple[str, str, str]] = []
-        expiring, ends = self._expiring, list[int]()
+        expiring = self._expiring
+        ends = list[int]()
         present = set()
         for name, member_id, timeout_ms in self._members():
             key = (name, member_id)

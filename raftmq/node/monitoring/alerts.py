@@ -45,7 +45,8 @@ def of_nodes(snapshot: Snapshot) -> Iterator[Concern]:
 def _split(text: str) -> tuple[str, str]:
     """Split a status line into a title and a detail."""
     at = min((found for mark in (": ", ". ") if (found := text.find(mark)) > 0), default=len(text))
-    title, rest = text[:at], text[at + 2 :]
+    title = text[:at]
+    rest = text[at + 2 :]
     return title[:1].upper() + title[1:], rest[:1].upper() + rest[1:]
 
 
@@ -100,15 +101,17 @@ def of_groups(groups: Iterable[monitoring_pb2.GroupActivity]) -> Iterator[Concer
         waiting = f"Its lag is {count(group.lag, 'record')}, and the oldest is {duration(lag_ms)} old."
         match group.progress:
             case monitoring_pb2.GROUP_PROGRESS_STUCK:
-                urgency, what, why = (
-                    URGENCY_NOW,
-                    "is stuck",
-                    "It has members, but has stopped committing in a partition",
-                )
+                urgency = URGENCY_NOW
+                what = "is stuck"
+                why = "It has members, but has stopped committing in a partition"
             case monitoring_pb2.GROUP_PROGRESS_ABANDONED:
-                urgency, what, why = URGENCY_SOON, "has no members", "No consumer is running"
+                urgency = URGENCY_SOON
+                what = "has no members"
+                why = "No consumer is running"
             case _:
-                urgency, what, why = URGENCY_SOON, f"is {duration(lag_ms)} behind", "It consumes too slowly"
+                urgency = URGENCY_SOON
+                what = f"is {duration(lag_ms)} behind"
+                why = "It consumes too slowly"
         yield Concern(
             urgency=urgency,
             title=f"Group {group.group} {what}",

@@ -96,7 +96,8 @@ class ConnectionService:
             if not position % ROWS_PER_TURN:
                 await pause()
         if not request.sort_by:
-            request.sort_by, request.descending = "oldest_unacknowledged", True
+            request.sort_by = "oldest_unacknowledged"
+            request.descending = True
         return ListConnectionsResponse(
             header=self._view.controller_header(),
             connections=paging.by_column(request, sorted(rows, key=lambda row: (row.protocol, row.address, row.id))),
@@ -113,7 +114,8 @@ class ConnectionService:
                 and (not one.group or sees(Resource.GROUP, one.group))
             )
 
-        response, text = ListConnectionsResponse(header=self._view.controller_header()), request.name_contains.lower()
+        response = ListConnectionsResponse(header=self._view.controller_header())
+        text = request.name_contains.lower()
         response.lease_holders.extend(filter(is_wanted, self._activity.queues.lease_holders(request.topic)))
         for position, activity in enumerate(self._dispatcher.connections, 1):
             if not position % ROWS_PER_TURN:

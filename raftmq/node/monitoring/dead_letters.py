@@ -129,7 +129,8 @@ class DeadLetterMethods:
     async def list_messages(self, request: Listing, context: CallContext) -> monitoring_pb2.ListMessagesResponse:
         if request.HasField("partition"):
             return await self._list_partition(request)
-        response, limit = monitoring_pb2.ListMessagesResponse(header=self._view.header()), request.limit or LIMIT
+        response = monitoring_pb2.ListMessagesResponse(header=self._view.header())
+        limit = request.limit or LIMIT
         own = replace(context.narrowed(LIMIT_MS), forwarded=False)
         for partition in self._partitions(request)[request.start.partition :]:
             if len(response.messages) >= limit or response.ByteSize() > PEEK_BYTES or own.remaining_ms < PARTITION_MS:
@@ -149,7 +150,8 @@ class DeadLetterMethods:
         return response
 
     async def _list_partition(self, request: Listing) -> monitoring_pb2.ListMessagesResponse:
-        leader, limit = await self._leader(request), request.limit or LIMIT
+        leader = await self._leader(request)
+        limit = request.limit or LIMIT
         first = request.start.offset if request.start.partition == request.partition else 0
         response = monitoring_pb2.ListMessagesResponse(header=self._view.header())
         size = 0
@@ -193,8 +195,10 @@ async def _scan_dead_letters(
     and the dead letters that match the filter `wanted`.
     """
     reason = wanted.reason if wanted.HasField("reason") else None
-    error, part = wanted.error if wanted.HasField("error") else None, wanted.error_contains
-    after_ms, before_ms = timestamp_ms(wanted, "parked_after") or 0, timestamp_ms(wanted, "parked_before")
+    error = wanted.error if wanted.HasField("error") else None
+    part = wanted.error_contains
+    after_ms = timestamp_ms(wanted, "parked_after") or 0
+    before_ms = timestamp_ms(wanted, "parked_before")
     named = sorted(set(wanted.offsets))
     while (state := leader.state) is not None:
         offsets = (
@@ -244,7 +248,8 @@ def _add_causes(response: Counted, causes: dict[tuple[str, str], _Cause]) -> Non
 
 def joined(parts: Iterable[Counted]) -> Counted:
     """Merge the counts of several partitions."""
-    response, room = Counted(), CHOSEN_MAX
+    response = Counted()
+    room = CHOSEN_MAX
     causes: dict[tuple[str, str], _Cause] = {}
     for part in parts:
         response.total += part.total
@@ -254,7 +259,8 @@ def joined(parts: Iterable[Counted]) -> Counted:
             room -= len(chosen.offsets)
             response.chosen.extend([chosen] if chosen.offsets else [])
         for row in part.causes:
-            first_ms, last_ms = row.first_parked.ToMilliseconds(), row.last_parked.ToMilliseconds()
+            first_ms = row.first_parked.ToMilliseconds()
+            last_ms = row.last_parked.ToMilliseconds()
             causes.setdefault((row.reason, row.error), _Cause(first_ms)).add(row.count, first_ms, last_ms, row.attempts)
     _add_causes(response, causes)
     return response

@@ -93,7 +93,8 @@ def explain_partition(
     snapshot: Snapshot, topic: TopicDescription, partition: PartitionDescription, sees: Sees
 ) -> Explanation:
     again = f"raftmq explain partition {topic.name} {partition.partition}"
-    replicas, silent = partition.replicas, [node for node in partition.replicas if node in snapshot.silent]
+    replicas = partition.replicas
+    silent = [node for node in partition.replicas if node in snapshot.silent]
     missing = [node for node in replicas if node not in partition.in_sync]
     evidence = [
         f"the replicas are on {name_nodes(replicas)}",
@@ -291,7 +292,8 @@ def _silent_node(snapshot: Snapshot, number: int, evidence: list[str]) -> Explan
 
 
 def explain_operation(operation: OperationDescription, now_ms: int) -> Explanation:
-    number, kind = operation.operation_id, operation.kind.replace("_", " ")
+    number = operation.operation_id
+    kind = operation.kind.replace("_", " ")
     done = operation.moves - operation.moves_left
     of = f"of node {operation.node_id}" if operation.node_id else f"of {operation.topic or 'the cluster'}"
     evidence = [f"{kind} {of}, started {duration(max(0, now_ms - operation.started_ms))} ago"]

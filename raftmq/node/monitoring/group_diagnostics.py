@@ -26,7 +26,8 @@ HELD_LONG_MS = 60_000
 
 
 def explain_group(group: groups_pb2.DescribeConsumerGroupResponse, now_ms: int) -> Explanation:
-    name, members = group.group, group.members
+    name = group.group
+    members = group.members
     behind = sorted(
         (part for part in group.partitions if part.lag), key=lambda part: part.lag_time.ToMilliseconds(), reverse=True
     )
@@ -50,7 +51,8 @@ def explain_group(group: groups_pb2.DescribeConsumerGroupResponse, now_ms: int) 
     ]
     if silent:
         member = silent[0]
-        name, heard = member.client_id or member.member_id, duration(member.last_heard.ToMilliseconds())
+        name = member.client_id or member.member_id
+        heard = duration(member.last_heard.ToMilliseconds())
         cause = f"member {name} has sent no heartbeat for {heard}, so its partitions are idle"
         left_ms = member.session_timeout.ToMilliseconds() - member.last_heard.ToMilliseconds()
         steps = [(f"its partitions will be reassigned in {duration(max(0, left_ms))} unless it returns", "")]
@@ -151,14 +153,18 @@ def explain_queue(
     unacknowledged message, and `activity` is its row in the list of queues. `failures` is how often one of its delayed
     messages has failed.
     """
-    topic, name = group.group.topic, group.group.group
+    topic = group.group.topic
+    name = group.group.group
     settings = group.group.effective_settings if group.group.HasField("effective_settings") else group.group.settings
 
     def total(column: str) -> int:
         return sum(getattr(part, column) for part in group.partitions)
 
-    ready, leased, parked = total("ready") + total("unseen"), total("leased"), total("parked")
-    waiting, delayed = total("waiting"), total("delayed")
+    ready = total("ready") + total("unseen")
+    leased = total("leased")
+    parked = total("parked")
+    waiting = total("waiting")
+    delayed = total("delayed")
     evidence = [
         f"{ready:,} ready, {leased:,} unacknowledged, {delayed:,} delayed, {waiting:,} blocked by their key",
         count(parked, "dead letter"),

@@ -107,7 +107,8 @@ def _joined(
 
 def overview(snapshot: Snapshot, usages: Sequence[monitoring_pb2.NodeUsage]) -> monitoring_pb2.GetOverviewResponse:
     """Build the cluster overview response from a snapshot, leaving out the header, history and consumer lag."""
-    state, cluster = health(snapshot), snapshot.cluster
+    state = health(snapshot)
+    cluster = snapshot.cluster
     topics = [topic for topic in cluster.topics if not is_own(topic.name)]
     return monitoring_pb2.GetOverviewResponse(
         cluster_name=cluster.name,
@@ -140,7 +141,8 @@ def node_overviews(
 def _node(
     snapshot: Snapshot, node: ClusterNodeDescription, usage: monitoring_pb2.NodeUsage | None
 ) -> monitoring_pb2.NodeOverview:
-    number, view = node.info.node_id, snapshot.views.get(node.info.node_id)
+    number = node.info.node_id
+    view = snapshot.views.get(node.info.node_id)
     return monitoring_pb2.NodeOverview(
         node_id=number,
         address=f"{node.info.host}:{node.info.port}",

@@ -12,7 +12,8 @@ from raftmq.errors import InvalidArgument
 from raftmq.node.broker.dispatch.request_validation import expect_at_most
 from raftmq.v1 import connections_pb2, monitoring_pb2
 
-ROWS, ROWS_MAX = 100, 1_000
+ROWS = 100
+ROWS_MAX = 1_000
 
 Row = TypeVar("Row")
 ActivityRequest = (

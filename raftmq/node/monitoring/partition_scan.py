@@ -11,8 +11,10 @@ from raftmq.errors import DataLoss, OffsetOutOfRange
 from raftmq.node.scheduling.scheduler import pause
 from raftmq.v1 import broker_pb2, monitoring_pb2, types_pb2
 
-NEWEST, NEWEST_MAX = 10_000, 100_000
-LIMIT, LIMIT_MAX = 100, 1_000
+NEWEST = 10_000
+NEWEST_MAX = 100_000
+LIMIT = 100
+LIMIT_MAX = 1_000
 STEP_FIRST, STEP_MAX = 8, 2_000
 """Number of records scanned per step. Steps start small, because the record size is not yet known."""
 LISTED_BYTES = 8 * 1024 * 1024
@@ -39,9 +41,12 @@ class Scan:
         self._bytes = 0
 
     async def run(self) -> monitoring_pb2.ScanPartitionResponse:
-        search, limit = self._search, self._search.limit or LIMIT
+        search = self._search
+        limit = self._search.limit or LIMIT
         response = monitoring_pb2.ScanPartitionResponse(rest=search.ranges[0])
-        rest, step, left = response.rest, STEP_FIRST, search.newest or NEWEST
+        rest = response.rest
+        step = STEP_FIRST
+        left = search.newest or NEWEST
         is_listing = self._key is None and not self._text
         while rest.first < rest.end and left and len(response.records) < limit:
             size = min(step, left, rest.end - rest.first)

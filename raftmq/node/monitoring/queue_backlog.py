@@ -17,7 +17,8 @@ def backlog_of(group: QueueGroup, settings: QueueSettings, unseen: int, tick_zer
     """Sample a queue that has yet to read `unseen` messages from the log. `tick_zero_ms` converts the log's monotonic
     clock to wall-clock time.
     """
-    counters, records = group.counters, group.records
+    counters = group.counters
+    records = group.records
     ready = list(islice(group.offsets_in(RecordState.READY), INSPECTED))
     will_expire = bool(settings.message_ttl_ms) or not ready or records.expires[ready[0]] > 0
     idle = Backlog(

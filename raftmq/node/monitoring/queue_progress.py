@@ -156,7 +156,8 @@ class _Past:
         return 3 * median_low(self.pauses)
 
     def add(self, now: Backlog, wall_ms: int) -> None:
-        before, self.backlog = self.backlog, now
+        before = self.backlog
+        self.backlog = now
         self.clock_ms += INTERVAL_MS
         if now.lost > before.lost:
             self.lost_at = self.clock_ms
@@ -187,7 +188,9 @@ class _Past:
     def _note_acknowledgements(self, before: Backlog, now: Backlog) -> None:
         if now.acknowledged != before.acknowledged:
             self.pauses.append(self.stalled_ms if before.in_flight else 0)
-            self.stalled_ms, self.discarded, self.failures = 0, 0, None
+            self.stalled_ms = 0
+            self.discarded = 0
+            self.failures = None
             return
         self.stalled_ms = self.stalled_ms + INTERVAL_MS if before.has_work and now.has_work else 0
         if now.failed > before.failed:
@@ -226,7 +229,9 @@ class _Past:
         self.working_ms = self.working_ms + INTERVAL_MS if now.has_work else 0
         is_behind = False
         if self.working_ms > 2 * half * INTERVAL_MS:
-            first, middle, last = self.totals[-1 - 2 * half], self.totals[-1 - half], self.totals[-1]
+            first = self.totals[-1 - 2 * half]
+            middle = self.totals[-1 - half]
+            last = self.totals[-1]
             per_s = (last.acknowledged - first.acknowledged) * 1000 / (2 * half * INTERVAL_MS)
             is_limited = 0 < now.promise.rate_per_s <= 2 * per_s
             is_behind = first.unserved < middle.unserved < last.unserved and per_s > 0 and not is_limited
@@ -243,7 +248,8 @@ class _Past:
         )
 
     def _cause(self, wall_ms: int, wait_ms: int, oldest_ms: int) -> Progress:
-        now, timeout_ms = self.backlog, max(wait_ms, self._usual_ms)
+        now = self.backlog
+        timeout_ms = max(wait_ms, self._usual_ms)
         is_stalled = self.stalled_ms >= timeout_ms
         if (one := now.failing) and one.failures >= (2 if is_stalled or one.blocks_key else FAILURES):
             lasting_ms = wall_ms - one.since_ms if one.since_ms else self.failing_ms
@@ -286,7 +292,8 @@ class QueueProgress(Generic[KeyT]):
         """Record samples that were taken `seconds` after the last ones, and forget the queues that are missing.
         `age_ms` returns the age of a queue's oldest message.
         """
-        known, latest = self._past, {}
+        known = self._past
+        latest = {}
         for key, now in backlogs.items():
             past = known.get(key)
             if past is not None and now is past.backlog:

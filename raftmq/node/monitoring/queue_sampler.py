@@ -130,7 +130,8 @@ class QueueSampler:
         async def read(local_queues: LocalQueues) -> None:
             while unread:
                 key = unread.pop()
-                record, topic = image.queue_groups.get(key[0]), image.topics.get(self._sampled[key].topic)
+                record = image.queue_groups.get(key[0])
+                topic = image.topics.get(self._sampled[key].topic)
                 replica = self._replicas.led.get(GroupId(key[1]))
                 if record is None or topic is None or topic.mirror_source or replica is None:
                     continue
@@ -164,7 +165,8 @@ class QueueSampler:
         """
         image = self._controller.image
         before = self._readings if image is self._read_in else {}
-        self._readings, self._read_in = {}, image
+        self._readings = {}
+        self._read_in = image
         found: list[_QueueReading] = []
         for group_id, replica in self._replicas.led.items():
             known = before.get(group_id)
@@ -179,7 +181,8 @@ class QueueSampler:
     ) -> _QueueReading:
         ready = group.ready + replica.extents.hidden.visible(group.frontier, machine.next_offset)
         levels = QueueLevels(ready + len(group.waiting), group.leases.outstanding, 0, 0)
-        topic, sample = self._controller.image.groups[replica.id][0], self._sample(key, group)
+        topic = self._controller.image.groups[replica.id][0]
+        sample = self._sample(key, group)
         return _QueueReading(key, topic, sample, levels, self._backlog(key, group, machine, replica))
 
     def _backlog(self, key: Key, group: QueueGroup, machine: PartitionMachine, replica: Replica) -> Backlog:
@@ -188,7 +191,8 @@ class QueueSampler:
         return backlog_of(group, self._controller.image.queue_groups[key[0]].settings, unseen, tick_zero_ms)
 
     def _add_history(self, readings: Sequence[_QueueReading], seconds: float, published: Mapping[str, float]) -> None:
-        before, acknowledged = self._acknowledged, {}
+        before = self._acknowledged
+        acknowledged = {}
         levels: dict[int, QueueLevels] = {}
         for key, topic, _, own, backlog in readings:
             count = backlog.acknowledged
@@ -209,11 +213,9 @@ class QueueSampler:
         """Return the state and the oldest message's age, in milliseconds, of each queue that had work at the last
         sample, by topic and group.
         """
-        queues, led, wall_ms = (
-            self._controller.image.queue_groups,
-            self._replicas.led,
-            self._clock.wall_ms(),
-        )
+        queues = self._controller.image.queue_groups
+        led = self._replicas.led
+        wall_ms = self._clock.wall_ms()
         ages_ms: dict[tuple[str, str], int] = {}
         rows: dict[tuple[str, str], monitoring_pb2.QueueActivity] = {}
         for key, latest in self._progress.latest.items():
@@ -248,7 +250,8 @@ class QueueSampler:
             if (row := found.setdefault((part.topic, part.group), part)) is not part:
                 add_queue(row, part)
             elif (levels := self.history.latest(key[0])) is not None:
-                row.published_per_s, row.acknowledged_per_s = levels.published_per_s, levels.acknowledged_per_s
+                row.published_per_s = levels.published_per_s
+                row.acknowledged_per_s = levels.acknowledged_per_s
         self._add_consumers(found)
         return list(found.values())
 
@@ -256,7 +259,8 @@ class QueueSampler:
         self, key: Key, group: QueueGroup, machine: PartitionMachine, replica: Replica
     ) -> monitoring_pb2.QueueActivity:
         """Return the current counts of a queue in one partition, and what its samples have shown."""
-        image, wall_ms = self._controller.image, self._clock.wall_ms()
+        image = self._controller.image
+        wall_ms = self._clock.wall_ms()
         known, counts, (topic, partition) = image.queue_groups[key[0]], GroupCounts.of(group), image.groups[replica.id]
         part = monitoring_pb2.QueueActivity(
             topic=topic,
@@ -277,7 +281,8 @@ class QueueSampler:
             part.forwarding = counts.parked if first is not None and wall_ms - first.wall_ms < FORWARDING_MS else 0
         latest = self._progress.latest.get(key)
         if latest is not None:
-            now, sampled = self._backlog(key, group, machine, replica), self._backlogs[key]
+            now = self._backlog(key, group, machine, replica)
+            sampled = self._backlogs[key]
             if age_ms := self._ages.age_ms(key, now, wall_ms):
                 part.oldest_age.FromMilliseconds(age_ms)
             if now.delivered != sampled.delivered:
@@ -291,7 +296,8 @@ class QueueSampler:
         for connection in self._connections:
             for consumer in connection.consumers():
                 if consumer.is_queue and not consumer.is_transient and consumer.idle_s < ACTIVE_S:
-                    topic, group = consumer.topic, consumer.group
+                    topic = consumer.topic
+                    group = consumer.group
                     if (topic, group) not in rows:
                         rows[topic, group] = monitoring_pb2.QueueActivity(topic=topic, group=group)
                     if connection.protocol == AMQP:
@@ -303,12 +309,14 @@ class QueueSampler:
         """Yield the workers with unacknowledged messages in the partitions that this node leads, for `topic` or all
         topics.
         """
-        image, now_ms = self._controller.image, self._clock.wall_ms()
+        image = self._controller.image
+        now_ms = self._clock.wall_ms()
         for (queue_id, group_id), group, _, _ in self._led_queues():
             name, partition = image.groups[GroupId(group_id)]
             if not group.leases.outstanding or topic not in ("", name):
                 continue
-            held, oldest_ms = Counter[str](), dict[str, int]()
+            held = Counter[str]()
+            oldest_ms = dict[str, int]()
             for _, lease in group.leases:
                 if lease.outstanding:
                     held[lease.worker] += lease.outstanding.bit_count()
@@ -326,7 +334,8 @@ class QueueSampler:
                 yield holder
 
     def _sample(self, key: Key, group: QueueGroup) -> QueueSample:
-        parked, recent = len(group.parked.offsets), list[int]()
+        parked = len(group.parked.offsets)
+        recent = list[int]()
         if not self._trends.knows(key):
             now_ms = self._clock.wall_ms()
             letters = map(group.parked.get, islice(group.offsets_in(RecordState.PARKED), LETTERS_DATED))
@@ -343,7 +352,8 @@ class QueueSampler:
                 yield from self._queues_of(replica)
 
     def _queues_of(self, replica: Replica) -> Iterator[tuple[tuple[int, int], QueueGroup, PartitionMachine, Replica]]:
-        image, machine = self._controller.image, replica.machine
+        image = self._controller.image
+        machine = replica.machine
         if isinstance(machine, PartitionMachine) and replica.id in image.groups:
             for queue_id, group in machine.queues.groups.items():
                 if queue_id in image.queue_groups:

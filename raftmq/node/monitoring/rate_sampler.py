@@ -117,7 +117,8 @@ class Activity:
         seconds = max(0.001, (now - self._sampled_at) / 1000)
         self._sampled_at = now
         image = self._controller.image
-        produced, fetched = by_topic(self._traffic.produced, image), by_topic(self._traffic.fetched, image)
+        produced = by_topic(self._traffic.produced, image)
+        fetched = by_topic(self._traffic.fetched, image)
         before = self._counted
         self._counted = {
             topic: (produced[topic].records, produced[topic].bytes, fetched[topic].records, fetched[topic].bytes)
@@ -130,7 +131,8 @@ class Activity:
                 changes = zip(counts, earlier, strict=True)
                 rates[topic] = Rates(*(max(0, count - was) / seconds for count, was in changes))
         self.rates = rates
-        usage, last = self.measure(), self._usage
+        usage = self.measure()
+        last = self._usage
         self._usage = usage
         dead_letters = self.queues.sample(seconds, {topic: rate.records_in for topic, rate in rates.items()})
         spread = self._traffic.acknowledgement.spread()
@@ -220,7 +222,8 @@ class Activity:
         """Return the partitions that this node leads and that are under-replicated or have too few in-sync replicas to
         accept writes.
         """
-        image, found = self._controller.image, monitoring_pb2.ShortPartitions()
+        image = self._controller.image
+        found = monitoring_pb2.ShortPartitions()
         for group_id, replica in self._replicas.groups.items():
             if replica.is_leader and (place := image.groups.get(group_id)) is not None:
                 in_sync = len(self._replicas.in_sync(group_id))
@@ -268,7 +271,8 @@ def by_topic(flows: Mapping[GroupId, Flow], image: MetadataImage) -> defaultdict
 
 def stream_lags(positions: Iterable[StreamPosition], view: MetadataView) -> list[tuple[str, str, int, Lag]]:
     """Return the lag of each stream's slowest consumer on this node, in the form of `KnownLags`."""
-    lags, now_ms = {}, view.local_partitions.wall_ms()
+    lags = {}
+    now_ms = view.local_partitions.wall_ms()
     for position in sorted(positions, key=lambda position: -position.offset):
         if (topic := view.image.topics.get(position.topic)) is not None:
             replica = view.replicas.group(topic.partitions[0].group)

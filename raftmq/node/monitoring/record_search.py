@@ -70,7 +70,8 @@ class SearchMethods:
             scans = await self._scans(request, [part for part in ranges if part.partition == home], context)
             later = [part for part in ranges if part.partition != home]
             if not any(scan.records for scan in scans):  # producers choose partitions, and topics grow
-                scans, later = scans + await self._scans(request, later, context), []
+                scans = scans + await self._scans(request, later, context)
+                later = []
         else:
             scans = await self._scans(request, ranges, context)
         heard = {scan.rest.partition for scan in scans} | {part.partition for part in later}

@@ -52,5 +52,6 @@ class AllNodes:
 
     def missing(self, parts: Iterable[Any]) -> list[NodeId]:
         """Return the cluster nodes for which `parts` contains no response."""
-        responded, nodes = {part.header.node_id for part in parts}, self._view.image.nodes
+        responded = {part.header.node_id for part in parts}
+        nodes = self._view.image.nodes
         return [node for node in self._nodes.with_me() if node not in responded and node in nodes]

@@ -126,15 +126,15 @@ class MonitoringService:
         self, request: monitoring_pb2.GetHistoryRequest, context: CallContext
     ) -> monitoring_pb2.GetHistoryResponse:
         if request.HasField("queue"):
-            past, usages = await self._queue_history(request, context), []
+            past = await self._queue_history(request, context)
+            usages = []
         elif request.node_id:
-            past, usages = self._activity.history.to_proto(), [self._activity.usage()]
+            past = self._activity.history.to_proto()
+            usages = [self._activity.usage()]
         else:
             parts = await self._all_nodes.call(rpc_methods.GET_HISTORY, request, context)
-            past, usages = (
-                metric_history.join(part.history for part in parts),
-                [one for part in parts for one in part.usages],
-            )
+            past = metric_history.join(part.history for part in parts)
+            usages = [one for part in parts for one in part.usages]
         return monitoring_pb2.GetHistoryResponse(header=self._view.controller_header(), history=past, usages=usages)
 
     async def _queue_history(
@@ -188,7 +188,9 @@ class MonitoringService:
         count of the partitions that have no leader.
         """
         snapshot = await self._node_snapshots.get()
-        leaderless, led, down = monitoring_pb2.PartitionCount(), Counter[int](), snapshot.away
+        leaderless = monitoring_pb2.PartitionCount()
+        led = Counter[int]()
+        down = snapshot.away
         for group, place in self._view.image.groups.items():
             if (leader := self._view.replicas.leader_of(group)) is None or leader[0] in down:
                 alerts.note(leaderless, *place)
@@ -238,7 +240,9 @@ class MonitoringService:
             response.topics.extend(self._activity.topics(request.topics, sees))
             return response
         paging.check(request, monitoring_pb2.TopicActivity)
-        image, wanted, only = self._view.image, request.name_contains.lower(), set(request.topics)
+        image = self._view.image
+        wanted = request.name_contains.lower()
+        only = set(request.topics)
         names = [
             name
             for name, topic in sorted(image.topics.items())
@@ -304,7 +308,8 @@ class MonitoringService:
     ) -> monitoring_pb2.ListQueueActivityResponse:
         response = monitoring_pb2.ListQueueActivityResponse(header=self._view.controller_header())
         if request.node_id:
-            queues, sees = self._activity.queues, self._dispatcher.sees(context.caller)
+            queues = self._activity.queues
+            sees = self._dispatcher.sees(context.caller)
             response.queues.extend(queues.rows(request.topic))
             transient = queues.transient.named(request.topic) if request.topic else queues.transient.stuck()
             response.transient_queues.extend(row for topic, row in transient if sees(Resource.TOPIC, topic))
@@ -326,7 +331,8 @@ class MonitoringService:
         """Return the durable queues that match the request, the transient queues that are stuck or that it names, and
         the nodes that did not respond.
         """
-        wanted, sees = request.name_contains.lower(), self._dispatcher.sees(context.caller)
+        wanted = request.name_contains.lower()
+        sees = self._dispatcher.sees(context.caller)
         image = self._view.image
         topics = {topic.topic_id: topic for name, topic in image.topics.items() if request.topic in ("", name)}
         rows: dict[tuple[str, str], monitoring_pb2.QueueActivity] = {}
@@ -403,10 +409,8 @@ class MonitoringService:
         )
 
     async def _explained(self, request: monitoring_pb2.ExplainRequest, context: CallContext) -> Explanation:
-        dispatcher, own = (
-            self._dispatcher,
-            CallContext.starting(context.within(LIMIT_MS), self._all_nodes.caller(context)),
-        )
+        dispatcher = self._dispatcher
+        own = CallContext.starting(context.within(LIMIT_MS), self._all_nodes.caller(context))
         match request.WhichOneof("subject"):
             case "partition":
                 wanted = request.partition
@@ -447,12 +451,10 @@ class MonitoringService:
                 is_leased = any(part.leased for part in queue.partitions)
                 held_ms = await self._oldest_unacknowledged_ms(request.queue, context) if is_leased else 0
                 activity = next((row for row in rows if row.group == asked_queue.group), None)
-                state, unseen = (
-                    group_diagnostics.explain_queue(
-                        queue, sources, held_ms, activity, await self._failures(queue, context)
-                    ),
-                    group_diagnostics.unseen(queue),
+                state = group_diagnostics.explain_queue(
+                    queue, sources, held_ms, activity, await self._failures(queue, context)
                 )
+                unseen = group_diagnostics.unseen(queue)
                 return (
                     await self._explain_blocking_transaction(state, unseen, own)
                     if state.level is Level.DEGRADED
@@ -524,7 +526,8 @@ class MonitoringService:
     ) -> monitoring_pb2.TraceRecordResponse:
         """Trace a record on its partition's leader, which has the log and each queue's current state."""
         topic, partition = self._partition(request)
-        local_partitions, offset = self._view.local_partitions, Offset(request.offset)
+        local_partitions = self._view.local_partitions
+        offset = Offset(request.offset)
         fetched = await local_partitions.fetch(partition.group, offset, 1, 0, 0, is_traffic=False)
         row = record_trace.found_row(fetched.batches, offset, fetched.bounds)
         replica = self._view.replicas.group(partition.group)
@@ -558,7 +561,8 @@ class MonitoringService:
         now = replica.stamp(self._clock.tick(), self._clock.wall_ms())
         for queue, group in sorted(queues.items()):
             if state := record_trace.state_of(replica.machine, QueueId(queue), offset, now):
-                kind, last = monitoring_pb2.RECORD_EVENT_KIND_STATE, trace.last_detail(queue)
+                kind = monitoring_pb2.RECORD_EVENT_KIND_STATE
+                last = trace.last_detail(queue)
                 state = last if state == "done" and last in (record_trace.DROPPED, record_trace.MOVED) else state
                 events.append(record_trace.event(self._clock.wall_ms(), kind, group.name, detail=state))
         response = monitoring_pb2.TraceRecordResponse(header=self._view.header(partition.group), events=events)
@@ -573,7 +577,8 @@ class MonitoringService:
 
         The time of reading is unknown, because only the time of a group's latest commit is stored.
         """
-        dispatcher, own = self._dispatcher, CallContext.starting(context.within(PART_MS), context.caller)
+        dispatcher = self._dispatcher
+        own = CallContext.starting(context.within(PART_MS), context.caller)
         listing = groups_pb2.ListConsumerGroupsRequest()
         wanted = groups_pb2.TopicPartitions(topic=request.topic, partitions=[request.partition])
 

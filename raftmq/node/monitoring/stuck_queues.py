@@ -26,7 +26,9 @@ class Cause(NamedTuple):
 
 def add_progress(row: monitoring_pb2.QueueActivity, latest: Progress, partition: int) -> None:
     """Fill in what the samples of one partition show. `settle_state` completes the row."""
-    row.state, row.redelivered_per_s, row.discarded = latest.state, latest.redelivered_per_s, latest.discarded
+    row.state = latest.state
+    row.redelivered_per_s = latest.redelivered_per_s
+    row.discarded = latest.discarded
     row.is_busy = latest.is_busy or row.leased > 0
     if latest.lasting_ms:
         row.state_for.FromMilliseconds(latest.lasting_ms)
@@ -58,7 +60,8 @@ def settle_state(row: monitoring_pb2.QueueActivity) -> None:
 
 def cause_of(row: monitoring_pb2.QueueActivity) -> Cause | None:
     """Describe why a queue is stuck. Return None if it is healthy or paused, or if its circuit breaker is open."""
-    queue, message = f"{quote(row.topic)} {quote(row.group)}", row.stuck_message
+    queue = f"{quote(row.topic)} {quote(row.group)}"
+    message = row.stuck_message
     named = "a message" if row.is_transient else f"message {message.partition}@{message.offset}"
     backlog = row.ready + row.unseen + row.waiting
     lost = f", and {row.discarded:,} expired or were dropped" * (row.discarded > 0)
@@ -92,7 +95,8 @@ def cause_of(row: monitoring_pb2.QueueActivity) -> Cause | None:
             steps.append(("show the blocked messages", f"raftmq queue peek {queue} --state waiting"))
             return Cause(True, "has a blocked ordering key", f"{why}, and it blocks the messages with its key", steps)
         case monitoring_pb2.QUEUE_STATE_TOO_FEW_CONSUMERS:
-            left, oldest = count(backlog + row.leased, "message"), duration(row.oldest_age.ToMilliseconds())
+            left = count(backlog + row.leased, "message")
+            oldest = duration(row.oldest_age.ToMilliseconds())
             why = f"messages arrive faster than they are finished: the backlog is {left}, the oldest {oldest} old{lost}"
             steps = [("add consumers, or make them faster", consumers), _allow_longer(row)]
             return Cause(False, "has too few consumers", why, steps)

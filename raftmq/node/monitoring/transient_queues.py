@@ -35,7 +35,8 @@ class TransientQueues:
         self._acknowledged_per_s: dict[tuple[str, int], float] = {}
 
     def sample(self, wall_ms: int, seconds: float) -> None:
-        before, self._samples = self._samples, {(one.topic, one.born): one for one in self.read("")}
+        before = self._samples
+        self._samples = {(one.topic, one.born): one for one in self.read("")}
         backlogs = {key: one.backlog for key, one in self._samples.items()}
         self._progress.add(wall_ms, seconds, backlogs, lambda key: self._samples[key].oldest_ms)
         self._acknowledged_per_s = {

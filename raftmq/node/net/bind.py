@@ -38,7 +38,8 @@ class Listener:
             port = listen(server, self._address, self._credentials)
             await server.start()
             return port
-        secured, plain = listen(server, _LOOPBACK, self._credentials), listen(server, _LOOPBACK)
+        secured = listen(server, _LOOPBACK, self._credentials)
+        plain = listen(server, _LOOPBACK)
         self._shared = SharedPort(secured, plain, self._connections_max, self._clients)
         await server.start()
         host, _, wanted = self._address.rpartition(":")

@@ -46,7 +46,8 @@ if TYPE_CHECKING:
     Context = aio.ServicerContext[Any, Any]
     Handler = grpc.RpcMethodHandler[Any, Any]
 else:  # the stubs' generics cannot be subscripted at run time
-    Context, Handler = aio.ServicerContext, grpc.RpcMethodHandler
+    Context = aio.ServicerContext
+    Handler = grpc.RpcMethodHandler
 
 _KINDS = ("unary_unary", "unary_stream", "stream_unary", "stream_stream")
 UNKNOWN_METHOD = "unknown"

@@ -139,7 +139,8 @@ async def listening_sockets(host: str, port: int) -> list[socket.socket]:
 
 async def readable(*sockets: socket.socket) -> None:
     """Wait until one of the sockets has data or a pending connection."""
-    loop, event = asyncio.get_running_loop(), asyncio.Event()
+    loop = asyncio.get_running_loop()
+    event = asyncio.Event()
     for each in sockets:
         loop.add_reader(each.fileno(), event.set)
     try:

@@ -202,7 +202,8 @@ class _Upstream(_Side):
         host, port = _peer(self._arrival.transport, "peername")
         self._name = "ipv4:{}:{}".format(*_peer(self.transport, "sockname"))
         _origins[self._name] = f"{peer_host(host)}:{port}"
-        self.other, self._arrival.other = self._arrival.transport, self.transport
+        self.other = self._arrival.transport
+        self._arrival.other = self.transport
         self.transport.write(self._first)
         self._arrival.transport.resume_reading()
 

@@ -34,7 +34,8 @@ class DirectoryStore:
     """
 
     def __init__(self, root: Path, timeout_s: float = 60.0) -> None:
-        self._root, self._timeout_s = root, timeout_s
+        self._root = root
+        self._timeout_s = timeout_s
         self._threads = ThreadPoolExecutor(THREADS, "object-store")
         """A mount that hangs must not use up the threads of the event loop, which also resolve the peers' names."""
         self._idle_threads = asyncio.Semaphore(THREADS)

@@ -49,7 +49,8 @@ def open_store(location: str, options: StoreOptions, *, create: bool = False) ->
 def _open_bucket(url: str, options: StoreOptions) -> ObjectStore:
     if (match := _S3_URL.fullmatch(url)) is None:  # The message omits the URL, which may contain a password.
         raise StoreMisconfigured("the URL must have the form s3://BUCKET/PREFIX, without credentials or a query")
-    bucket, prefix = match[1], (match[2] or "").rstrip("/")
+    bucket = match[1]
+    prefix = (match[2] or "").rstrip("/")
     try:
         check_key(prefix or bucket)
     except ValueError:
@@ -92,7 +93,8 @@ async def probe(store: ObjectStore, *, write: bool, must_delete: bool = True) ->
     await store.list(PROBES)
     if not write:
         return
-    key, data = f"{PROBES}/{secrets.token_hex(8)}", secrets.token_bytes(32)
+    key = f"{PROBES}/{secrets.token_hex(8)}"
+    data = secrets.token_bytes(32)
     await store.put(key, data)
     try:
         found = await store.get(key)

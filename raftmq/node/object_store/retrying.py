@@ -11,7 +11,8 @@ from raftmq.node.object_store.interface import ObjectInfo, ObjectStore, StoreUna
 T = TypeVar("T")
 
 OUTAGE_MAX_S = 900.0
-FIRST_PAUSE_S, PAUSE_MAX_S = 0.1, 10.0
+FIRST_PAUSE_S = 0.1
+PAUSE_MAX_S = 10.0
 REPORT_AFTER_S = 5.0
 
 
@@ -22,7 +23,8 @@ class RetryingStore:
     """
 
     def __init__(self, store: ObjectStore, on_outage: Callable[[str], None] = lambda _: None) -> None:
-        self._store, self._on_outage = store, on_outage
+        self._store = store
+        self._on_outage = on_outage
         self._failing_since: float | None = None
         self._is_reported = False
 
@@ -46,7 +48,8 @@ class RetryingStore:
         await self._repeat(lambda: self._store.delete(key))
 
     async def _repeat(self, request: Callable[[], Awaitable[T]]) -> T:
-        now, pause_s = asyncio.get_running_loop().time, FIRST_PAUSE_S
+        now = asyncio.get_running_loop().time
+        pause_s = FIRST_PAUSE_S
         since: float | None = None
         while True:
             try:
@@ -60,7 +63,8 @@ class RetryingStore:
                     self._is_reported = True
                     self._on_outage(f"waiting up to {OUTAGE_MAX_S / 60:.0f} minutes for the store: {error}")
             else:
-                self._failing_since, self._is_reported = None, False
+                self._failing_since = None
+                self._is_reported = False
                 return result
             await asyncio.sleep(pause_s)
             pause_s = min(2 * pause_s, PAUSE_MAX_S)

@@ -56,7 +56,8 @@ class S3Store:
     """An `ObjectStore` below a prefix of a bucket. Create it after any fork, because obstore starts threads."""
 
     def __init__(self, bucket: str, prefix: str, options: StoreOptions) -> None:
-        self._url, self._timeout_s = f"s3://{bucket}/{prefix}".rstrip("/"), options.timeout_s
+        self._url = f"s3://{bucket}/{prefix}".rstrip("/")
+        self._timeout_s = options.timeout_s
         timeout = timedelta(seconds=options.timeout_s)
         self._upload_bytes_per_s = options.upload_bytes_per_s or inf
         client: ClientConfig = {

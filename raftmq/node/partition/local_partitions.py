@@ -147,7 +147,8 @@ class LocalPartitions(PartitionReader):
         Those are all woken when it begins to serve, but run only later. The steps of a connection keep their order, so
         an append that arrives in between gets behind them by yielding once.
         """
-        early, key = self._early_appends, (group_id, current_flow())
+        early = self._early_appends
+        key = (group_id, current_flow())
         early[key] = early.get(key, 0) + 1
         try:
             if early[key] > 1 and self._led(group_id).can_serve():
@@ -255,7 +256,8 @@ class LocalPartitions(PartitionReader):
     def in_transaction(self, group_id: GroupId, producer_id: ProducerId, epoch: int) -> bool:
         """Whether this transaction is open in the partition, which means that the partition is registered with its
         coordinator. Raises NotLeader or NoLeader."""
-        now, wall_ms = self._clock.tick(), self._clock.wall_ms()
+        now = self._clock.tick()
+        wall_ms = self._clock.wall_ms()
         return self._leader(group_id).in_transaction(producer_id, epoch, now, wall_ms)
 
     async def end_transaction(self, group_id: GroupId, end: TransactionEnd, timeout_ms: int) -> None:
@@ -269,7 +271,8 @@ class LocalPartitions(PartitionReader):
         await self._replicas.until_serving(group_id, deadline)
         while (now := self._clock.tick()) < deadline:
             written: asyncio.Future[Ack] = asyncio.get_running_loop().create_future()
-            leader, done = self._leader(group_id), partial(complete_future, written)
+            leader = self._leader(group_id)
+            done = partial(complete_future, written)
             if leader.end_transaction(end, now, self._clock.wall_ms(), deadline, done):
                 self._replicas.touch(group_id)
                 await written
@@ -277,7 +280,8 @@ class LocalPartitions(PartitionReader):
             await self._replicas.barrier(group_id, deadline - now)
             machine = self._led(group_id).machine
             assert isinstance(machine, PartitionMachine), "only partitions of users have records of transactions"
-            known, demoted = machine.producers.get(end.producer_id, machine.log_tick), machine.mirror.is_demoted
+            known = machine.producers.get(end.producer_id, machine.log_tick)
+            demoted = machine.mirror.is_demoted
             if not needs_marker(known, end.epoch, is_new_epoch=end.is_new_epoch, number=end.number, is_demoted=demoted):
                 return
             await asyncio.sleep(ROOM_LOOK_MS / 1000)

@@ -107,7 +107,8 @@ def _expired(extents: Extents, retention: Retention, log_start: Offset, wall_ms:
     """Return how many of the oldest ranges of log entries are past retention, including those that are already below
     the log start offset.
     """
-    left, kept_from = extents.size, retention.kept_from
+    left = extents.size
+    kept_from = retention.kept_from
     for position in range(len(extents)):
         extent = extents[position]
         kept = kept_from is not None and extent.next_offset > kept_from
@@ -289,7 +290,8 @@ class LogMaintenance:
         proposed. Only the leader changes the window, so it needs no further check until the settings or the leader
         change.
         """
-        group, window = self._hosted.get(group_id), self._windows[group_id]
+        group = self._hosted.get(group_id)
+        window = self._windows[group_id]
         leadership = None if group is None else group.leadership
         if not isinstance(leadership, PartitionLeader) or leadership.remembers(window):
             self._unset.discard(group_id)
@@ -298,7 +300,8 @@ class LogMaintenance:
 
     def _trim(self, now: Tick, wall_ms: int) -> list[GroupId]:
         self._next_trim = turn_after(now, self._trim_interval)
-        changed, self._changed = self._changed, set()
+        changed = self._changed
+        self._changed = set()
         proposed: list[GroupId] = []
         for group_id in sorted(changed.union(self._deadlines.take_due(now, wall_ms))):
             group = self._hosted.get(group_id)
@@ -317,7 +320,9 @@ class LogMaintenance:
         """Return the milliseconds until a partition's leader next has maintenance to propose, assuming that its log and
         settings do not change, or None if it never will. Return 0 if the time also depends on something else, such as
         followers or consumer groups."""
-        machine, extents, group_id = replica.machine, replica.extents, replica.id
+        machine = replica.machine
+        extents = replica.extents
+        group_id = replica.id
         queues = machine.queues if isinstance(machine, PartitionMachine) else None
         if not replica.can_serve() or group_id in self.compactor.settings or has_timers(machine):
             return 0
@@ -409,7 +414,8 @@ class LogMaintenance:
             command = self._released(replica.id, replica.machine.queues, command, replica.machine.log_start_offset)
             if command is None:
                 return False
-        step, log_start = _first_step(replica, command), replica.machine.log_start_offset
+        step = _first_step(replica, command)
+        log_start = replica.machine.log_start_offset
 
         def done(_answer: object) -> None:
             self._trimming.discard(replica.id)
@@ -469,7 +475,8 @@ class LogMaintenance:
         if before is None:
             return None
         # Trim no further than planned at the last check, because there are always new records to copy first.
-        start, index = min(before.log_start_offset, wanted), min(before.raft_start, command.raft_start)
+        start = min(before.log_start_offset, wanted)
+        index = min(before.raft_start, command.raft_start)
         return TrimCommand(start, index) if start > log_start else None
 
     def removable(self, replica: Replica, now: Tick, held_bytes_max: int) -> tuple[LogIndex, int]:
@@ -490,7 +497,8 @@ def _first_step(replica: Replica, command: TrimCommand) -> TrimCommand:
 
     A shorter trim leaves the Raft start to the last step.
     """
-    machine, wanted = replica.machine, command.log_start_offset
+    machine = replica.machine
+    wanted = command.log_start_offset
     start = machine.trim_step(wanted) if isinstance(machine, PartitionMachine) else wanted
     return command if start == wanted else TrimCommand(start)
 

@@ -170,7 +170,8 @@ class PartitionReader:
         `min_offset` in time.
         """
         deadline = Tick(self._clock.tick() + max_wait_ms)
-        replica, least = self._followed(group_id), max(offset, min_offset)
+        replica = self._followed(group_id)
+        least = max(offset, min_offset)
         if least > replica.machine.next_offset:
             await self._visible(replica, Offset(least - 1), max(max_wait_ms, BEHIND_MS), stable=False)
         if least > self._followed(group_id).machine.next_offset:
@@ -255,7 +256,9 @@ class PartitionReader:
 
         Filtered batches do not count. The reader gets what follows them, or nothing if nothing does.
         """
-        group, batches, aborted = hold(group_id), list[BatchRow](), dict[Aborted, None]()
+        group = hold(group_id)
+        batches = list[BatchRow]()
+        aborted = dict[Aborted, None]()
         size = 0
         while True:
             if not batches and offset < _end(group, sight):
@@ -328,7 +331,8 @@ class PartitionReader:
         end = _end(replica, sight)
         # Take this before reading the log: aborted transactions that move into the segment meanwhile are forgotten.
         known = replica.machine.transactions if isinstance(replica.machine, PartitionMachine) else Transactions()
-        began, aborted = known.began, known.aborted
+        began = known.began
+        aborted = known.aborted
         if offset >= end:
             return _Part([], offset, began, aborted)
         if offset >= replica.compaction_state.readable_before:
@@ -423,7 +427,8 @@ class PartitionReader:
                 wait.reschedule(asyncio.get_running_loop().time())
 
     def _bounds(self, replica: Replica) -> OffsetBounds:
-        machine, term = replica.machine, replica.node.term
+        machine = replica.machine
+        term = replica.node.term
         start = machine.log_start_offset
         begin = max(start, self.maintenance.consumed_positions.start(replica.id, term))
         return OffsetBounds(start, machine.next_offset, term, begin, machine.last_stable_offset)
@@ -450,7 +455,8 @@ class PartitionReader:
             found = oldest if found is None else found
         start = group.machine.log_start_offset
         if group.manifest is not None and start < group.evicted_below and wall_ms <= group.row.anchor.wall_ms:
-            segment, found = group.manifest.first_since(wall_ms), start
+            segment = group.manifest.first_since(wall_ms)
+            found = start
             if segment is not None and segment.next_offset > start:
                 found = await self.remote_log().offset_at(group_id, segment, wall_ms)
         bounds = self._bounds(self._led(group_id))
@@ -463,7 +469,8 @@ class PartitionReader:
         That is the time that clients see. The log does not index it, so this is a binary search.
         """
         # A record is appended in the source before it is copied, so all records before `low` are too old.
-        machine, low = self._led(group_id).machine, await self.offset_at(group_id, wall_ms)
+        machine = self._led(group_id).machine
+        low = await self.offset_at(group_id, wall_ms)
         high = machine.mirror.end_offset if isinstance(machine, PartitionMachine) else 0
         while (low := max(low, machine.log_start_offset)) < high:
             middle = Offset((low + high) // 2)

@@ -57,7 +57,8 @@ class StateUpkeep:
     def run_once(self) -> None:
         """Visit the partitions that have changed, or all if the cluster version has or the memory is full."""
         flusher = self._replicas.flusher
-        changed, flusher.changed_states = flusher.changed_states, set()
+        changed = flusher.changed_states
+        flusher.changed_states = set()
         if self._version_seen != self._cluster_version() or self._budget.is_full:
             self._version_seen = self._cluster_version()
             changed.update(self._replicas.groups)

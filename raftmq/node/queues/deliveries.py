@@ -36,9 +36,13 @@ async def read_deliveries(group: GroupLeader, records: Records, leased: Leased, 
     unreadable: list[int] = []
     compacted: list[int] = []
     offsets = iter(granted.offsets)
-    again, lease = granted.again, granted.lease
-    batch, base, after = None, 0, 0
-    offloaded_below, late = group.partition.machine.manifest.next_offset, list[int]()
+    again = granted.again
+    lease = granted.lease
+    batch = None
+    base = 0
+    after = 0
+    offloaded_below = group.partition.machine.manifest.next_offset
+    late = list[int]()
     until = quarter_of_lease(group, granted) if offloaded_below else 0.0
     for offset in offsets:
         if batch is None or not base <= offset < after or (batch.is_compacted and batch.lacks(offset)):
@@ -51,7 +55,8 @@ async def read_deliveries(group: GroupLeader, records: Records, leased: Leased, 
                 batch = None
                 continue
             except TimeoutError:
-                batch, until = None, 0.0
+                batch = None
+                until = 0.0
                 late.append(offset)
                 if group.state is None or group.state.is_ordered:
                     break
@@ -60,7 +65,8 @@ async def read_deliveries(group: GroupLeader, records: Records, leased: Leased, 
                 raise NotLeader(
                     "a leased record cannot be read on this node, because the partition's leader has changed"
                 )
-            base, after = batch.base_offset, batch.next_offset
+            base = batch.base_offset
+            after = batch.next_offset
         if batch.is_compacted and batch.lacks(offset):
             compacted.append(offset)
             continue
@@ -106,7 +112,8 @@ def _cached_deliveries(cache: Records, granted: Granted, max_bytes: int) -> list
     if not offsets or granted.again or offsets != list(range(offsets[0], offsets[0] + len(offsets))):
         return None
     deliveries: list[Delivery] = []
-    first, end = offsets[0], offsets[-1] + 1
+    first = offsets[0]
+    end = offsets[-1] + 1
     while first < end:
         batch = cache.known(Offset(first))
         if batch is None or not batch.is_readable:

@@ -104,18 +104,24 @@ class QueueDriver:
     ) -> None:
         machine = replica.machine
         assert isinstance(machine, PartitionMachine)
-        self.id, self.term, self.machine = replica.id, replica.node.term, machine
+        self.id = replica.id
+        self.term = replica.node.term
+        self.machine = machine
         self.replicas = replicas
         self.partitions = partitions
-        self.tick, self.entropy, self.settings_context = clock.tick, entropy, settings_context
+        self.tick = clock.tick
+        self.entropy = entropy
+        self.settings_context = settings_context
         self.held = HeldReader(machine.queues.held, replica, replicas, partitions.reader)
         self.records = Records(self._read, self.held.get, cache, lambda: replica.compaction_state.readable_before)
         self.leader = QueueLeader(self, self.wake)
         self.is_closed = False
         self.remote_reads = 0
         """The number of the leader's reads that are waiting for the object store."""
-        self._replica, self._clock = replica, clock
-        self._on_parked, self._on_closed = on_parked, on_closed
+        self._replica = replica
+        self._clock = clock
+        self._on_parked = on_parked
+        self._on_closed = on_closed
         self._barriers = replicas.barriers
         self._loop = asyncio.get_running_loop()
         self._flow = partitions.scheduler.background
@@ -300,7 +306,8 @@ class QueueDriver:
         return bool(ready.entries)
 
     def _propose(self, entry: list[Submitted]) -> None:
-        stamp, applied = self.stamp(), self.leader.outputs.applied
+        stamp = self.stamp()
+        applied = self.leader.outputs.applied
         entry = [one for one in entry if not isinstance(one.op, Reserve) or self._joins(one.op, one, stamp.log_tick)]
         if not entry:
             applied(entry, ())
@@ -340,10 +347,12 @@ class QueueDriver:
         if due_in_ms is not None and (at := self._loop.time() + max(1, due_in_ms) / 1000) < self._timer_at:
             if self._timer is not None:
                 self._timer.cancel()
-            self._timer, self._timer_at = self._loop.call_at(at, self._on_timer), at
+            self._timer = self._loop.call_at(at, self._on_timer)
+            self._timer_at = at
 
     def _on_timer(self) -> None:
-        self._timer, self._timer_at = None, inf
+        self._timer = None
+        self._timer_at = inf
         self.wake()
 
     def _on_records(self, is_leader: bool) -> None:
@@ -373,7 +382,8 @@ class QueueDriver:
 
     async def _serve_read(self, read: ReadRecords | ReadAges) -> None:
         """To the leader, a failing object store looks like a slow one, so that its calls wait instead of failing."""
-        is_remote, until = read.first < self.evicted_below, self._loop.time() + REMOTE_RETRIES_S
+        is_remote = read.first < self.evicted_below
+        until = self._loop.time() + REMOTE_RETRIES_S
         self.remote_reads += is_remote
         try:
             while True:

@@ -144,7 +144,8 @@ class Sweeper:
 
     def due_in_ms(self, state: QueueGroup) -> float:
         """Return the time until the next round is due."""
-        partition, settings = self._partition, self._group.record.settings
+        partition = self._partition
+        settings = self._group.record.settings
         if self._watched[0] is not settings:
             self._watched = settings, _is_watched(settings)
         is_watched = self._watched[1]
@@ -166,22 +167,29 @@ class Sweeper:
 
     def close(self) -> None:
         """Release the callers of ``catch_up``, because no pass will follow."""
-        counters, self._counters = self._counters + ([] if self._round is None else self._round.counters), []
-        self._round, self._is_closed = None, True
+        counters = self._counters + ([] if self._round is None else self._round.counters)
+        self._counters = []
+        self._round = None
+        self._is_closed = True
         for done in counters:
             done()
 
     def _begin(self, grace_ms: int) -> None:
         assert self._round is None
-        partition, now = self._partition, Now(*self._partition.stamp())
-        counters, self._counters = self._counters, []
+        partition = self._partition
+        now = Now(*self._partition.stamp())
+        counters = self._counters
+        self._counters = []
         self._round = _Round(partition.next_offset, now, now.wall_ms - grace_ms, partition.tick(), counters)
         self._step(self._round)
 
     def _step(self, round_: _Round) -> None:
         assert not round_.is_waiting
-        state, submit, end = self._group.state, self._group.outputs.submit, round_.end
-        stepped, round_.is_waiting = partial(self._stepped, round_), True
+        state = self._group.state
+        submit = self._group.outputs.submit
+        end = round_.end
+        stepped = partial(self._stepped, round_)
+        round_.is_waiting = True
         if state is None or self._partition.tick() >= round_.began + ROUND_MAX_MS:
             self._end(round_, None)
         elif self._expire(round_, state):
@@ -262,7 +270,8 @@ class Sweeper:
         """Return how many unleased records the queue group may keep if it is over its backlog limit and drops only the
         excess. Otherwise return None.
         """
-        record, partition = self._group.record, self._partition
+        record = self._group.record
+        partition = self._partition
         if not record.settings.drops_exactly or self._limits_values:
             return None
         room = QueueGroupDepth(self._group.queue, record.name, record.settings.depth, state, counts_leased=False)
@@ -292,7 +301,8 @@ class Sweeper:
         and the number of later ones that take part of the limit. Those count only if the group has no room to enqueue
         them, because some may not be messages.
         """
-        partition, covered = self._partition, max(state.frontier, min(horizon, self._lookahead.covered(state)))
+        partition = self._partition
+        covered = max(state.frontier, min(horizon, self._lookahead.covered(state)))
         unseen = 0 if has_room(state) else partition.extents.hidden.visible(covered, partition.next_offset)
         return covered - state.frontier, max(0, unseen)
 
@@ -308,7 +318,9 @@ class Sweeper:
 
     def _oldest(self, state: QueueGroup) -> int:
         if state is not self._aged:
-            self._aged, self._oldest_ms, self._swept = state, 0, (0, 0)
+            self._aged = state
+            self._oldest_ms = 0
+            self._swept = (0, 0)
         return self._aging_since(self._oldest_ms)
 
     def _aging_since(self, wall_ms: int) -> int:
@@ -323,7 +335,8 @@ class Sweeper:
 
     def _has_aged(self, state: QueueGroup, wall_ms: int) -> bool:
         """Return whether a scheduled record exceeded the maximum age at `wall_ms` and has not been removed."""
-        ttl_ms, due_ms = self._group.record.settings.message_ttl_ms, state.aging.next_time()
+        ttl_ms = self._group.record.settings.message_ttl_ms
+        due_ms = state.aging.next_time()
         return bool(ttl_ms) and due_ms is not None and self._aging_since(due_ms) + ttl_ms <= wall_ms
 
     def _expiry_op(self, state: QueueGroup, below: int, wall_ms: int) -> Sweep:
@@ -336,16 +349,19 @@ class Sweeper:
 
     def _expire(self, round_: _Round, state: QueueGroup) -> bool:
         """Take the round's next step towards expiring the records that are too old. Return False if none is left."""
-        outputs, wall_ms = self._group.outputs, round_.expires_at_ms
+        outputs = self._group.outputs
+        wall_ms = round_.expires_at_ms
         if not round_.has_read_ages and self._may_be_too_old(state, wall_ms, round_.end):
-            first, until_ms = Offset(_first_expirable(state)), wall_ms - self._group.record.settings.message_ttl_ms
+            first = Offset(_first_expirable(state))
+            until_ms = wall_ms - self._group.record.settings.message_ttl_ms
             outputs.read(ReadAges(first, until_ms, partial(self._ages_read, round_, state, first, until_ms)))
             return True
         round_.has_read_ages = True
         if round_.ages is None:
             return False
         aged, ages, until_ms = round_.ages
-        below, stepped = min(round_.end, ages.old_below), partial(self._stepped, round_)
+        below = min(round_.end, ages.old_below)
+        stepped = partial(self._stepped, round_)
         if aged is state and state.expired_below < below:
             if sweeps_only_known(state, Cause.EXPIRED) and state.expired_below >= state.frontier:
                 step = STEP_AHEAD if state.settings.parks_expired else ENQUEUE_MAX
@@ -364,7 +380,8 @@ class Sweeper:
     ) -> None:
         error = None
         if isinstance(ages, Ages):
-            round_.ages, round_.has_read_ages = (state, ages, until_ms), True
+            round_.ages = (state, ages, until_ms)
+            round_.has_read_ages = True
         elif _first_expirable(state) == first:  # otherwise the record was trimmed, and the next step reads again
             error = NotReady(f"the age of the record at offset {first} cannot be read: {ages.message}")
         self._stepped(round_, error)

@@ -114,12 +114,14 @@ class GroupCalls:
 
     async def _receive(self, request: ReceiveRequest, acks: SettleRequest | None, acked: list[Status]) -> Received:
         """Add the statuses of `acks` to `acked` as soon as they are committed, so that they outlast an error."""
-        leader, loop = self.leader, asyncio.get_running_loop()
+        leader = self.leader
+        loop = asyncio.get_running_loop()
         if request.leaves:
             leader.leave(request.worker)
             return Received(b"", 0, 0, [], leader.ready)
         answer: asyncio.Future[Leased | RaftmqError] = loop.create_future()
-        arrived, respond = self.driver.tick(), partial(_respond, answer)
+        arrived = self.driver.tick()
+        respond = partial(_respond, answer)
         call = leader.receive(request, respond)
         timers = [loop.call_later(request.timeout_ms / 1000, _time_out, answer)]
         if request.wait_ms:
@@ -150,7 +152,8 @@ class GroupCalls:
     async def _deliveries(self, leased: Leased, call: PendingReceive) -> list[Delivery]:
         """Read a lease's records once there is memory for the response. If that takes a quarter of the lease, release
         them as undelivered."""
-        records, max_bytes = self.driver.records, call.request.bytes
+        records = self.driver.records
+        max_bytes = call.request.bytes
         if (size := len(leased.granted.offsets) * records.mean_bytes) <= UNCOUNTED_BYTES:
             return await read_deliveries(self.leader, records, leased, max_bytes)
         with Reservation(self.driver.partitions.budget, Purpose.RESPONSES) as memory:
@@ -186,7 +189,8 @@ class GroupCalls:
         Raises FencedProducer, PreconditionFailed if there are too many, or NotReady if the partition first has to be
         enlisted, or enlisted again, with the coordinator. Nothing has happened in these cases.
         """
-        state, producer_id = self.state, request.producer_id
+        state = self.state
+        producer_id = request.producer_id
         if state is not None and state.leases.reserved_records[producer_id] + len(request.tokens) > RESERVED_MAX:
             raise PreconditionFailed(
                 f"a transaction can acknowledge at most {RESERVED_MAX} messages per partition: "
@@ -212,7 +216,8 @@ class GroupCalls:
     async def extend(self, request: ExtendRequest) -> tuple[list[Status], int | None]:
         """Extend leases. Return the status of each message, and the milliseconds left on the shortest extended lease,
         or None if none was extended."""
-        leases, tokens = by_lease(request.tokens), request.tokens
+        leases = by_lease(request.tokens)
+        tokens = request.tokens
         ops = [
             Retime(self.queue, LeaseId(lease), secret, [tokens[at].offset for at in positions], request.lease_ms)
             if request.alone
@@ -239,7 +244,9 @@ class GroupCalls:
         Raises LeaseExpired (nothing has happened), DeadlineExceeded, or an admission error. A request that blocks on a
         full partition delays no other request, and its leases are not extended.
         """
-        driver, acks, keys = self.driver, request.acks, request.acks.processed_keys
+        driver = self.driver
+        acks = request.acks
+        keys = request.acks.processed_keys
         deadline = Tick(driver.tick() + acks.timeout_ms)
         append = replace(request.append, settled=acks.ops(self.queue, by_lease(acks.tokens)))
         try:
@@ -255,7 +262,8 @@ class GroupCalls:
             if (entry := processed.get(keys[position])) is None or entry.offset != acks.tokens[position].offset
         ]
         if others:
-            tokens, others_keys = [acks.tokens[at] for at in others], [keys[at] for at in others]
+            tokens = [acks.tokens[at] for at in others]
+            others_keys = [keys[at] for at in others]
             left_ms = max(1, deadline - driver.tick())
             statuses = await self.settle(replace(acks, tokens=tokens, processed_keys=others_keys, timeout_ms=left_ms))
             if Status.LEASE_EXPIRED in statuses:
@@ -323,10 +331,13 @@ class GroupCalls:
         """Return the number of records in each delivery state, such as ready or leased, as of the last applied log
         entry.
         """
-        machine, state, hidden = self.driver.machine, self.state, self.driver.extents.hidden
+        machine = self.driver.machine
+        state = self.state
+        hidden = self.driver.extents.hidden
         if state is None:
             return GroupDepth(None, hidden.visible(machine.whole_from, machine.next_offset))
-        counts, unseen = machine.queues.depth(self.queue), hidden.visible(state.frontier, machine.next_offset)
+        counts = machine.queues.depth(self.queue)
+        unseen = hidden.visible(state.frontier, machine.next_offset)
         depth = GroupDepth(counts, unseen, enqueued_from_floor=hidden.visible(counts.floor, state.frontier))
         if (remote := self.driver.partitions.remote) and counts.floor < self.driver.evicted_below:
             lost = remote.lost_offsets(self.driver.id, max(counts.floor, machine.log_start_offset))
@@ -347,7 +358,8 @@ class GroupCalls:
         """Remove all records of the queue group that are neither leased nor dead-lettered, and return their number.
         Some may already be removed if this raises DeadlineExceeded, NotLeader or a similar error.
         """
-        op, purged = Sweep(self.queue, Cause.PURGED, self.driver.next_offset), 0
+        op = Sweep(self.queue, Cause.PURGED, self.driver.next_offset)
+        purged = 0
         try:
             async with asyncio.timeout(timeout_ms / 1000):
                 await self.catch_up()
@@ -367,7 +379,8 @@ class GroupCalls:
         A retry gets the same result until the record would have been due or is deleted, because a record that is final
         before then must have been cancelled.
         """
-        driver, machine = self.driver, self.driver.machine
+        driver = self.driver
+        machine = self.driver.machine
         if not machine.log_start_offset <= offset < machine.next_offset and offset not in machine.queues.held:
             raise OffsetOutOfRange(f"there is no record at offset {offset}", field="offset")
         if offset >= driver.next_offset:
@@ -376,7 +389,8 @@ class GroupCalls:
         (answer,) = await driver.execute([Cancel(self.queue, offset)], timeout_ms)
         if not isinstance(answer, Rejected):
             return True
-        state, batch = self.state, await driver.records.attempt(offset)
+        state = self.state
+        batch = await driver.records.attempt(offset)
         if state is None or offset in state.open or isinstance(batch, RaftmqError):
             return False
         own_ms = batch.records[offset - batch.base_offset].deliver_at_ms

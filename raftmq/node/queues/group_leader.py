@@ -127,7 +127,8 @@ class GroupLeader:
         """Number of messages that are ready for delivery, including those that the queue group has not read from the
         log yet.
         """
-        state, hidden = self.state, self.partition.extents.hidden
+        state = self.state
+        hidden = self.partition.extents.hidden
         return 0 if state is None else state.ready + hidden.visible(state.frontier, self.partition.next_offset)
 
     @property
@@ -143,7 +144,8 @@ class GroupLeader:
         if record.version > self.record.version:
             if record.settings.delay_ms != self.record.settings.delay_ms:
                 self.lookahead.keep_delay()
-            self.record, self._rejection = record, None
+            self.record = record
+            self._rejection = None
             if record.settings.paused:
                 self._rejection = self._paused()
                 self.fail_pending(self._rejection)
@@ -178,7 +180,9 @@ class GroupLeader:
             self._pending.add(call)
             self.outputs.wake()
         else:
-            previous, call.respond, call.is_due = call.respond, respond, False
+            previous = call.respond
+            call.respond = respond
+            call.is_due = False
             if left is None:
                 previous(NOTHING)
             else:
@@ -242,13 +246,15 @@ class GroupLeader:
         Their caller learns nothing before the call ends anyway. They do not wait if they may make other messages
         deliverable or make room for new ones.
         """
-        state, settings = self.state, self.record.settings
+        state = self.state
+        settings = self.record.settings
         if state is None or call.outcome is not None or not call.request.wait_ms:
             return Tick(0)
         if acks_are_awaited(settings) or state.breaker_until:
             return Tick(0)
         linger_ms = min(RIDE_ALONG_MS, call.request.wait_ms) if self.partition.is_node_loaded else ACK_LINGER_MS
-        leases, later = state.leases, self.partition.stamp().log_tick + linger_ms + LEASE_MARGIN_MS
+        leases = state.leases
+        later = self.partition.stamp().log_tick + linger_ms + LEASE_MARGIN_MS
         lasts = all(op.lease not in leases.moved and leases.named(op.lease, op.secret, later) for op in acks)
         return Tick(self.partition.tick() + linger_ms if lasts else 0)
 
@@ -261,7 +267,8 @@ class GroupLeader:
         self._notify_watchers()
 
     def _notify_watchers(self) -> None:
-        watchers, self.watchers = self.watchers, {}
+        watchers = self.watchers
+        self.watchers = {}
         for watcher in watchers:
             watcher()
 
@@ -292,7 +299,8 @@ class GroupLeader:
     def serve(self) -> None:
         """Propose leases for the waiting calls, end those that have timed out, and remove expired or excess records."""
         assert (self._granting > 0) == bool(self._granted)
-        state, self._is_held = self.state, False
+        state = self.state
+        self._is_held = False
         self.sweeper.resume()
         if self.suspects.holders:
             self.suspects.forget_settled()
@@ -505,7 +513,8 @@ class GroupLeader:
         state = self.state
         if state is None:
             return
-        until, count = state.breaker_until, state.counters[QueueCounter.BREAKER_OPENED]
+        until = state.breaker_until
+        count = state.counters[QueueCounter.BREAKER_OPENED]
         until_before, count_before = self._breaker or (0, count)
         self._breaker = (until, count)
         fields = {"group": self.partition.id, "term": self.partition.term, "queue": self.record.name}
@@ -518,5 +527,6 @@ class GroupLeader:
 
 def _changes_in_ms(state: QueueGroup, tick: int, wall_ms: int) -> float:
     """Return the time until a timer changes which messages can be leased, or 0 if one already has."""
-    at_tick, at_wall = earliest(state.next_tick(), state.grantable_from(tick)), state.next_wall()
+    at_tick = earliest(state.next_tick(), state.grantable_from(tick))
+    at_wall = state.next_wall()
     return max(0, min(inf if at_tick is None else at_tick - tick, inf if at_wall is None else at_wall - wall_ms))

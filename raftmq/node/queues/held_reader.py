@@ -61,7 +61,9 @@ class HeldReader:
         """Return the first offset in [`first`, `end`) whose record is held and was appended at or after `wall_ms`, or
         else `end`. Times never fall with the offset, so a binary search finds it.
         """
-        found, low, high = end, first, int(end)
+        found = end
+        low = first
+        high = int(end)
         while low < high:
             middle = (low + high) // 2
             offset = next(self._held.offsets.offsets(middle), high)
@@ -70,13 +72,16 @@ class HeldReader:
             elif (record := await self.get(Offset(offset))) is None:
                 continue  # it was freed meanwhile
             elif held_wall_ms(record) >= wall_ms:
-                found, high = Offset(offset), middle
+                found = Offset(offset)
+                high = middle
             else:
                 low = offset + 1
         return found
 
     def _following(self, first: int) -> list[int]:
-        held, offsets, size = self._held.offsets, list[int](), 0
+        held = self._held.offsets
+        offsets = list[int]()
+        size = 0
         is_sequential = self._ahead and next(held.offsets(max(self._ahead) + 1), None) == first
         for offset in islice(held.offsets(first), min(2 * len(self._ahead), AHEAD_RECORDS) if is_sequential else 1):
             size += self._held.size_of(offset)

@@ -66,12 +66,14 @@ class LapsedLeases:
         """Start to end the leases whose holder is not excused. Return the milliseconds until this is due again, or None
         if no node holds a lease.
         """
-        group, state = self._group, self._group.state
+        group = self._group
+        state = self._group.state
         if state is None or all(node_of(worker) is None for worker in state.leases.holders):
             return None
         if self._is_ending:
             return 0
-        deadline, limit = state.leases.next_deadline(), group.partition.stamp().log_tick + GRACE_MS
+        deadline = state.leases.next_deadline()
+        limit = group.partition.stamp().log_tick + GRACE_MS
         if deadline is None or deadline > limit:
             return deadline and deadline - limit
         ops: list[Retime] = []

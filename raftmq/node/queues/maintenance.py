@@ -118,8 +118,10 @@ class QueueMaintenance:
 
     def _take_due(self) -> list[GroupId]:
         """Return the partitions that have changed or whose deadline has passed."""
-        replicas, clock = self._replicas, self._queues.clock
-        changed, self._maintenance.changed_queues = self._maintenance.changed_queues, set()
+        replicas = self._replicas
+        clock = self._queues.clock
+        changed = self._maintenance.changed_queues
+        self._maintenance.changed_queues = set()
         changed.update(self._deadlines.take_due(clock.tick(), clock.wall_ms()))
         return sorted(replicas.led.keys() & changed)
 
@@ -148,7 +150,8 @@ class QueueMaintenance:
             self._replicas.barriers.when_serving(replica, serves)
 
     def _look_at(self, partition: GroupId) -> None:
-        replica, clock = self._replicas.led.get(partition), self._queues.clock
+        replica = self._replicas.led.get(partition)
+        clock = self._queues.clock
         if replica is None or not isinstance(replica.machine, PartitionMachine):
             return
         wait_ms: int | None = 0
@@ -167,7 +170,8 @@ class QueueMaintenance:
             return 0
         if not (topic.groups or machine.queues):
             return None
-        driver, waits = self._queues.driver(partition), list[int]()
+        driver = self._queues.driver(partition)
+        waits = list[int]()
         for record in topic.groups:
             group = driver.leader.group(record)
             if not group.is_configured:
@@ -198,7 +202,8 @@ class QueueMaintenance:
         """Warn once that a queue group has stopped reading new records, because too many are blocked behind earlier
         records with the same key.
         """
-        key, state = (partition, record.id), machine.queues.groups.get(QueueId(record.id))
+        key = (partition, record.id)
+        state = machine.queues.groups.get(QueueId(record.id))
         if state is None or len(state.waiting) < WAITING_MAX:
             self._too_many_waiting.discard(key)
         elif key not in self._too_many_waiting:
@@ -214,7 +219,9 @@ class QueueMaintenance:
     ) -> list[int]:
         """Start dropping records from queue groups whose backlog exceeds their limit. Return the milliseconds until
         each group will exceed its limit without new records, if it ever will."""
-        end, wall_ms, waits = driver.next_offset, driver.stamp().wall_ms, list[int]()
+        end = driver.next_offset
+        wall_ms = driver.stamp().wall_ms
+        waits = list[int]()
         for record in records:
             key = partition, QueueId(record.id)
             for room in rooms(driver.machine.queues, [record], drops=True):
@@ -234,7 +241,8 @@ class QueueMaintenance:
         Only enqueued records can be dropped, and scheduled ones never are. To drop by priority or to sample, the group
         must first enqueue all of its records; otherwise only those that are over the limit or too old.
         """
-        end, queue = driver.next_offset, QueueId(record.id)
+        end = driver.next_offset
+        queue = QueueId(record.id)
         try:
             while found := rooms(driver.machine.queues, [record], drops=True):
                 room = found[0]
@@ -315,7 +323,8 @@ class QueueMaintenance:
         """Make every queue group read and track all records before an offset, because scheduled records also have to be
         copied to separate storage before that part of the log is deleted.
         """
-        topic, below = self._groups_of(partition), min(below, driver.next_offset)
+        topic = self._groups_of(partition)
+        below = min(below, driver.next_offset)
         for record in () if topic is None else topic.groups:
             group = GroupCalls(driver, record)
             if record.id in driver.machine.queues.keepers() and group.state and group.state.frontier < below:

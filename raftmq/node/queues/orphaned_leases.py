@@ -31,7 +31,8 @@ class OrphanedLeases:
 
     def release(self) -> bool:
         """Start to release them, and return whether any is left. Repeat the call until none is."""
-        group, state = self._group, self._group.state
+        group = self._group
+        state = self._group.state
         if not self._below or self._in_flight or state is None:
             return bool(self._in_flight)
         has_members = any(worker.startswith(_PREFIX) for worker in state.leases.holders)

@@ -120,7 +120,8 @@ class Outputs:
 
     def run_idle_callbacks(self) -> None:
         if self._idle_callbacks and not self._in_flight:
-            callbacks, self._idle_callbacks = self._idle_callbacks, []
+            callbacks = self._idle_callbacks
+            self._idle_callbacks = []
             for callback in callbacks:
                 callback(None)
 
@@ -166,10 +167,13 @@ class Outputs:
 
     def close(self) -> None:
         """Fail everything that is not in flight. The replica fails the rest."""
-        self.is_closed, self.due = True, inf
-        pending, self._pending = self._pending, []
+        self.is_closed = True
+        self.due = inf
+        pending = self._pending
+        self._pending = []
         _fail(pending, leadership_over())
-        callbacks, self._idle_callbacks = self._idle_callbacks, []
+        callbacks = self._idle_callbacks
+        self._idle_callbacks = []
         for callback in callbacks:
             callback(leadership_over())
 

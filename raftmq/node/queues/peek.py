@@ -137,8 +137,10 @@ async def peek(group: GroupCalls, request: PeekRequest) -> tuple[list[Peeked], O
     A group enqueues records when a worker receives. If unseen records may be in this state, some are enqueued first,
     and the caller may have to continue even though it got none.
     """
-    driver, state = group.driver, group.state
-    end, most = driver.next_offset, request.messages
+    driver = group.driver
+    state = group.state
+    end = driver.next_offset
+    most = request.messages
     if state is None:
         return [], None
     if request.unrouted:
@@ -174,7 +176,8 @@ async def _with_records(group: GroupCalls, peeked: list[Peeked]) -> list[Peeked]
 
 
 async def _read_records(group: GroupCalls, peeked: list[Peeked]) -> list[Peeked]:
-    size, records = 0, group.driver.records
+    size = 0
+    records = group.driver.records
     batch: DecodedBatch | RaftmqError | None = None
     for position, message in enumerate(peeked):
         if not isinstance(batch, DecodedBatch) or message.offset >= batch.next_offset or batch.is_compacted:
@@ -235,8 +238,10 @@ def _describe(group: QueueGroup, state: RecordState, offset: int, now: tuple[int
 
 async def redrive(group: GroupCalls, request: RedriveRequest) -> RedriveCount:
     """Make dead letters deliverable again, as many as the time limit allows."""
-    loop, time_s = asyncio.get_running_loop(), request.timeout_ms / 1000
-    ends, redriven = loop.time() + time_s, 0
+    loop = asyncio.get_running_loop()
+    time_s = request.timeout_ms / 1000
+    ends = loop.time() + time_s
+    redriven = 0
     last_begin = ends - min(time_s * RESERVED, RESERVED_MAX_S)
     chosen, matched, looping = await _choose(group, request.filter, 0 if request.dry_run else request.messages)
     step = min(REDRIVE_STEP, max(1, request.per_s // 10)) if request.per_s else REDRIVE_STEP
@@ -301,7 +306,9 @@ async def drop_parked(
     a record that is concurrently redriven and parked again is removed as well.
     """
     loop = asyncio.get_running_loop()
-    ends, matched, removed = loop.time() + timeout_ms / 1000, 0, 0
+    ends = loop.time() + timeout_ms / 1000
+    matched = 0
+    removed = 0
     async for state, chosen in _parked(group, wanted):
         matched += len(chosen)
         if chosen := chosen[: most - removed]:

@@ -92,7 +92,8 @@ class PendingReceives:
         self._weights: dict[int, int] = {}
         """The total weight of each priority."""
         self._due: dict[PendingReceive, None] = {}
-        self._turn_worker, self._turn_left = "", 0
+        self._turn_worker = ""
+        self._turn_left = 0
         self.wanted = 0
         """The number of messages that the calls ask for together."""
         for call in calls:
@@ -159,7 +160,8 @@ class PendingReceives:
     def note_grant(self, request: ReceiveRequest, count: int) -> None:
         """Count leased messages toward the round-robin turn of the worker that received them."""
         if self._turn_left <= 0 or request.worker != self._turn_worker:
-            self._turn_worker, self._turn_left = request.worker, request.weight
+            self._turn_worker = request.worker
+            self._turn_left = request.weight
         self._turn_left -= count
 
     def mark_due(self, call: PendingReceive) -> None:

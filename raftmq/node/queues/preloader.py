@@ -36,7 +36,8 @@ class Preloader:
         Grants in flight take up to `granting` records before it, and an enqueue in flight adds `arriving` ones.
         """
         partition = self._group.partition
-        start, end = partition.machine.log_start_offset, partition.evicted_below
+        start = partition.machine.log_start_offset
+        end = partition.evicted_below
         if max(start, state.floor) >= end:
             return count
         if state.ready + arriving <= granting:
@@ -45,7 +46,8 @@ class Preloader:
         lowest = state.dispatch.ready.lowest()
         if lowest is None or lowest >= end:
             return count
-        held, cached = partition.machine.queues.held, range(0)
+        held = partition.machine.queues.held
+        cached = range(0)
         for position, offset in enumerate(islice(state.dispatch.upcoming(), granting, granting + count)):
             if offset in cached or not start <= offset < end or offset == self._loaded or offset in held:
                 continue

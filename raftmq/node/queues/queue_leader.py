@@ -83,14 +83,16 @@ class QueueLeader:
 
     def advance(self) -> Ready:
         """Serve the groups. A call of `wake` during this pass needs no further one."""
-        outputs, now = self.outputs, self._partition.tick()
+        outputs = self.outputs
+        now = self._partition.tick()
         assert not outputs.is_closed
         outputs.run_idle_callbacks()
         if outputs.has_room:
             for group in self.groups.values():
                 group.serve()
         entries = outputs.take_entries(now)
-        reads, outputs.reads = outputs.reads, []
+        reads = outputs.reads
+        outputs.reads = []
         wait = self.receive_retries.expire(now) - now
         if outputs.has_room:  # otherwise the result of an entry in flight causes the next pass
             wait = min(wait, outputs.due - now, *[group.due_in_ms() for group in self.groups.values()])

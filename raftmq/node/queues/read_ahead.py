@@ -79,7 +79,8 @@ class Lookahead:
         """Remember the queue group's current delivery delay, so that it still applies to the records already in the
         log. Call this before the setting changes.
         """
-        group, state = self._group, self._group.state
+        group = self._group
+        state = self._group.state
         pending = [former for former in self._former_delays if state is None or former[0] > state.frontier]
         self._former_delays = [*pending, (group.partition.machine.next_offset, group.record.settings.delay_ms)]
 
@@ -93,7 +94,8 @@ class Lookahead:
         plus a reserve, or if records below offset `urgent` have not been read yet.
         """
         share = self._group.partition.cache_share  # what the cache drops before its delivery is read again
-        reserve, step = min(AHEAD, share), min(STEP_AHEAD, share)
+        reserve = min(AHEAD, share)
+        step = min(STEP_AHEAD, share)
         missing = wanted + reserve - state.ready
         if missing > 0:
             missing += step  # otherwise each call would need its own enqueue entry
@@ -109,9 +111,11 @@ class Lookahead:
         """
         if self.is_busy:
             return
-        partition, first = self._group.partition, Offset(state.frontier)
+        partition = self._group.partition
+        first = Offset(state.frontier)
         end = Offset(first + min(count, ENQUEUE_MAX))
-        batches, stable_end = partition.recent_batches(first, end), min(end, partition.next_offset)
+        batches = partition.recent_batches(first, end)
+        stable_end = min(end, partition.next_offset)
         if batches and batches[-1].next_offset >= stable_end:
             self.is_busy = True
             self._was_read(first, batches)
@@ -141,7 +145,8 @@ class Lookahead:
             op = self.op_of(first, batches)
             assert first == op.first < op.next
             scheduled = sum(1 for options in op.options if options.deliver_at_ms)
-            self.arriving, self._next = op.next - first - scheduled, op.next
+            self.arriving = op.next - first - scheduled
+            self._next = op.next
             group.outputs.submit(op, self._was_applied)
         elif group.state is not None and group.state.frontier != first:
             self.end(None)  # the log was trimmed meanwhile: other records come next now
@@ -155,7 +160,10 @@ class Lookahead:
 
     def end(self, error: RaftmqError | None) -> None:
         """Become idle, and notify those who wait for the enqueue."""
-        self.is_busy, self.arriving, self._next = False, 0, 0
-        waiting, self._waiting = self._waiting, []
+        self.is_busy = False
+        self.arriving = 0
+        self._next = 0
+        waiting = self._waiting
+        self._waiting = []
         for ended in waiting:
             ended(error and error.copy())

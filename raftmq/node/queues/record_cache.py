@@ -235,7 +235,8 @@ class Records:
 
     async def _stored(self, offset: Offset) -> DecodedBatch | None:
         wanted: DecodedBatch | None = None
-        ahead, most_bytes = 0, max(1, min(READ_BYTES, self._cache.share_bytes))
+        ahead = 0
+        most_bytes = max(1, min(READ_BYTES, self._cache.share_bytes))
         for row in await self._read(offset, most_bytes if self._is_sequential(offset) else 1):
             header = types_pb2.BatchHeader.FromString(row.header)
             if wanted is not None and ahead + _least_memory(header) > min(DECODE_BYTES, self._cache.share_bytes):
@@ -333,7 +334,10 @@ class Records:
         for base in self._bases:
             self._cache.forget(self, base)
         self._cache.partitions -= bool(self._bases)
-        self._batches, self._bases, self._bytes, self._count = {}, [], 0, 0
+        self._batches = {}
+        self._bases = []
+        self._bytes = 0
+        self._count = 0
 
     def _keep(self, row: BatchRow, header: types_pb2.BatchHeader) -> DecodedBatch:
         """Decode a batch, if it is not in memory yet."""
@@ -493,7 +497,8 @@ def delivery_options(
     The values are cut to the limits of the API: the records of a batch are not checked when it is appended, and an op
     beyond the limits would halt every replica.
     """
-    priority, expires_at_ms = min(record.priority, priority_max), gap.postponed(record.expires_at_ms)
+    priority = min(record.priority, priority_max)
+    expires_at_ms = gap.postponed(record.expires_at_ms)
     return DeliveryOptions(offset, priority, _time(record.deliver_at_ms or due_ms), _time(expires_at_ms))
 
 

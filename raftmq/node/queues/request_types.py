@@ -133,7 +133,8 @@ class SettleRequest:
     def ops(self, queue: QueueId, leases: Leases) -> list[Settle]:
         """Return one Settle operation per lease. `leases` maps each lease to the positions of its delivery tokens in
         this request."""
-        keys, offsets = self.processed_keys, list(map(itemgetter(1), self.tokens))
+        keys = self.processed_keys
+        offsets = list(map(itemgetter(1), self.tokens))
         return [
             Settle(
                 queue, LeaseId(lease), secret, self.kind, list(map(offsets.__getitem__, positions)),

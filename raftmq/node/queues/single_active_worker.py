@@ -58,7 +58,8 @@ class WorkerLine:
         self._is_handing_over = rival is not None and rival.priority > self._priority
         if rival is not None and self._is_handing_over and not is_granting and active not in leases.holders:
             self._gone_at = {rival.worker: inf} | self._gone_at
-            self._priority, self._is_handing_over = rival.priority, False
+            self._priority = rival.priority
+            self._is_handing_over = False
 
     def serves(self, worker: str) -> bool:
         return worker == self.active and not self._is_handing_over

@@ -57,14 +57,17 @@ def list_pages(machine: PartitionMachine, state: QueueGroup, first: int) -> mirr
         end_offset=machine.next_offset,
         settled=max(0, state.closed - state.counters[QueueCounter.HIDDEN]) + len(state.parked.offsets),
     )
-    pages, last, hashed = state.open.pages(), state.frontier >> SHIFT, 0
+    pages = state.open.pages()
+    last = state.frontier >> SHIFT
+    hashed = 0
     if last not in pages[-1:]:
         pages.append(last)
     for page in pages[bisect_left(pages, first) :]:
         if len(listed.pages) == LISTED_MAX or hashed >= HASHED_BYTES_MAX:
             listed.next_page = page
             break
-        unfinished, stored = unfinished_in(state, page), _stored_dead_letters(state, page)
+        unfinished = unfinished_in(state, page)
+        stored = _stored_dead_letters(state, page)
         hashed += len(stored)
         listed.pages.add(
             page=page,
@@ -83,7 +86,8 @@ def dead_letter_at(state: QueueGroup, offset: int) -> CopiedDeadLetter | None:
 
 
 def read_range(state: QueueGroup, first: int) -> mirrored_queues_pb2.QueueRange:
-    page, size = first >> SHIFT, 0
+    page = first >> SHIFT
+    size = 0
     found = mirrored_queues_pb2.QueueRange(
         first_offset=first,
         next_offset=(page + 1) << SHIFT,
@@ -98,7 +102,8 @@ def read_range(state: QueueGroup, first: int) -> mirrored_queues_pb2.QueueRange:
         assert letter is not None
         found.dead_letters.add(**to_fields(letter))
         size += len(letter.reason) + len(letter.error)
-    mask, redrives = page_mask(page, first, found.next_offset), state.records.redrives
+    mask = page_mask(page, first, found.next_offset)
+    redrives = state.records.redrives
     found.unfinished = to_bytes(unfinished_in(state, page) & mask)
     if redrives.pages:
         redriven = (offset for offset in members(page, state.open.page(page) & mask) if redrives[offset])

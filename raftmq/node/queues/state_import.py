@@ -101,7 +101,9 @@ class Importer:
 
     async def write(self, source: SourceRange) -> Remainder:
         """Apply the part of `source` whose records are copied. Nothing is logged if it is applied already."""
-        queue, page, end = self._group.queue, source.page, self._group.driver.next_offset
+        queue = self._group.queue
+        page = source.page
+        end = self._group.driver.next_offset
         run_end = next(members(page, source.unfinished), source.next)
         await self._finish_run(source.finished_from, min(run_end, end))
         parked = source.parked
@@ -147,7 +149,8 @@ class Importer:
         among them that have no record.
         """
         found: list[Reopened] = []
-        gaps, after = 0, (page + 1) << SHIFT
+        gaps = 0
+        after = (page + 1) << SHIFT
         closed &= page_mask(page, max(self.state.start, self._group.driver.machine.whole_from), after)
         while closed:
             first = Offset(next(members(page, closed)))
@@ -157,7 +160,8 @@ class Importer:
             except OffsetOutOfRange:
                 raise NotReady("the log was trimmed while the queue group was being copied: try again") from None
             op = self._group.leader.lookahead.op_of(first, batches)
-            hidden, options = set(op.hidden), {one.offset: one for one in op.options}
+            hidden = set(op.hidden)
+            options = {one.offset: one for one in op.options}
             for offset in members(page, closed & page_mask(page, first, op.next)):
                 if op.is_gap or offset in hidden:
                     gaps |= 1 << offset % WIDTH
@@ -177,7 +181,8 @@ def _remainder(state: QueueGroup, source: SourceRange, gaps: int) -> Remainder:
     if it is a transaction marker, so a gap there is no difference.
     """
     page = source.page
-    unfinished, irrelevant = unfinished_in(state, page), gaps & page_mask(page, source.unread, source.next)
+    unfinished = unfinished_in(state, page)
+    irrelevant = gaps & page_mask(page, source.unread, source.next)
     unread = max(0, source.first - max(source.finished_from, state.frontier))
     surplus = state.parked.offsets.page(page) & page_mask(page, source.first, source.next) & ~source.parked
     return Remainder(

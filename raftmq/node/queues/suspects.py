@@ -29,7 +29,8 @@ class Suspects:
         """The number of releases in flight of what was granted beside a suspect."""
 
     def includes(self, offset: int) -> bool:
-        state, record = self._group.state, self._group.record
+        state = self._group.state
+        record = self._group.record
         # One worker of these protocols stands for many consumers, and their delivery rules are not raftmq's to change.
         if state is None or record.name in PROTOCOL_GROUPS or not state.settings.expiry_is_failure:
             return False
@@ -55,7 +56,8 @@ class Suspects:
 
     def trim(self, leased: Leased, count: int) -> Granted:
         """Release all but the first `count` messages of a new lease, and return what is left of it."""
-        group, granted = self._group, leased.granted
+        group = self._group
+        granted = leased.granted
         release = Settle(group.queue, granted.lease, leased.secret, SettleKind.RELEASE, list(granted.offsets[count:]))
         self.releasing += 1
         group.outputs.submit(
@@ -71,7 +73,8 @@ class Suspects:
             self.holders[worker] = leased
 
     def forget_settled(self) -> None:
-        state, log_tick = self._group.state, self._group.partition.stamp().log_tick
+        state = self._group.state
+        log_tick = self._group.partition.stamp().log_tick
         self.holders = {
             worker: leased
             for worker, leased in self.holders.items()

@@ -85,7 +85,8 @@ class InSyncSet:
     def floor(self, now: Tick) -> LogIndex:
         """Return the log index that a replica must have reached to be in sync. It is the index at which the log ended
         some time ago: the allowed lag (``lag_max``) plus the latest commit latency."""
-        growth, since = self._growth, now - self._lag_max - self._commit_took
+        growth = self._growth
+        since = now - self._lag_max - self._commit_took
         while growth and growth[0][0] <= since:
             self._floor = growth.popleft()[1]
         return self._floor

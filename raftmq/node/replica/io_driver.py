@@ -406,7 +406,8 @@ class Driver:
             first = self._queue.get()
         if first is None:
             return None
-        rounds, size = [first], 0
+        rounds = [first]
+        size = 0
         while not self._queue.empty() and (size := size + rounds[-1].entry_bytes) < WRITE_BYTES:
             another = self._queue.get()
             if another is None:

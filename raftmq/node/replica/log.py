@@ -295,7 +295,8 @@ class EntryCache:
         if start < 0:
             return ()
         entries = self._entries
-        end, taken = min(len(entries), last - self.first_index + 1), 0
+        end = min(len(entries), last - self.first_index + 1)
+        taken = 0
         if end - start > 1:
             for position in range(start, end):
                 taken += entries[position].size
@@ -388,7 +389,8 @@ class EntryCacheBudget:
         self.total -= held
 
     def _note(self, replica: CacheOwner) -> None:
-        group_id, held = replica.id, replica.tail.bytes
+        group_id = replica.id
+        held = replica.tail.bytes
         self.total += held - self._held.pop(group_id, (None, 0))[1]
         if held:
             self._held[group_id] = replica, held
@@ -460,7 +462,8 @@ class Extents:
         """Add an applied entry. Its payload is not needed."""
         size = entry.stored_bytes
         record_bytes = size if entry.count else 0
-        index, wall_ms = entry.index, entry.wall_ms
+        index = entry.index
+        wall_ms = entry.wall_ms
         self._extents.append(
             Extent(index, index, entry.base_offset, entry.next_offset, size, record_bytes, wall_ms, wall_ms)
         )
@@ -556,8 +559,10 @@ class Extents:
         more: each increment doubles the allowed size relative to the entries that follow.
         """
         extents = self._extents
-        newest, behind = extents[-1].last_wall_ms, self.size
-        size_max, span_max = self.size // _OF_ALL, (newest - extents[0].first_wall_ms) // _OF_ALL
+        newest = extents[-1].last_wall_ms
+        behind = self.size
+        size_max = self.size // _OF_ALL
+        span_max = (newest - extents[0].first_wall_ms) // _OF_ALL
         runs: list[list[Extent]] = []
         size = began = 0
         for extent in extents:
@@ -574,17 +579,21 @@ class Extents:
                 runs[-1].append(extent)
             else:
                 runs.append([extent])
-                size, began = extent.size, extent.first_wall_ms
+                size = extent.size
+                began = extent.first_wall_ms
         return [_merged(run) if len(run) > 1 else run[0] for run in runs]
 
 
-_size_of, _record_bytes_of = attrgetter("size"), attrgetter("record_bytes")
+_size_of = attrgetter("size")
+_record_bytes_of = attrgetter("record_bytes")
 
 
 def _merged(run: Sequence[Extent]) -> Extent:
     """Combine the size summaries of consecutive ranges of log entries into one."""
-    first, last = run[0], run[-1]
-    size, record_bytes = sum(map(_size_of, run)), sum(map(_record_bytes_of, run))
+    first = run[0]
+    last = run[-1]
+    size = sum(map(_size_of, run))
+    record_bytes = sum(map(_record_bytes_of, run))
     return Extent(
         first.first_index, last.last_index, first.first_offset, last.next_offset, size, record_bytes,
         first.first_wall_ms, last.last_wall_ms,

@@ -87,7 +87,8 @@ def read_log(
         last = next(entries, None)
         if last is not None and (last.term, last.next_offset) == (terms[-1][0], extents[-1].next_offset):
             return LogSummary(terms, extents, _add(entries, terms, extents, applied) or last, index)
-    terms, extents = [], Extents()
+    terms = []
+    extents = Extents()
     return LogSummary(terms, extents, _add(_whole_log(scan_headers, row), terms, extents, applied))
 
 
@@ -134,8 +135,10 @@ def _stored(store: StoreReader, row: ReplicaRow, applied: LogIndex) -> tuple[Ter
 
 
 def _extents(message: log_summary_pb2.LogSummary) -> Iterator[Extent]:
-    index, offset = LogIndex(message.first_index), Offset(message.first_offset)
+    index = LogIndex(message.first_index)
+    offset = Offset(message.first_offset)
     measures = (message.sizes, message.record_bytes, message.first_wall_ms, message.last_wall_ms)
     for last_index, next_offset, *rest in zip(message.last_indexes, message.next_offsets, *measures, strict=True):
         yield Extent(index, LogIndex(last_index), offset, Offset(next_offset), *rest)
-        index, offset = LogIndex(last_index + 1), Offset(next_offset)
+        index = LogIndex(last_index + 1)
+        offset = Offset(next_offset)

@@ -92,7 +92,8 @@ class Worklist:
         next pass.
         """
         if len(self._waiting) <= AT_ONCE:
-            waiting, self._waiting = self._waiting, {}
+            waiting = self._waiting
+            self._waiting = {}
             return sorted(waiting)
         first = list(islice(self._waiting, AT_ONCE))
         for group_id in first:
@@ -134,11 +135,15 @@ class ReplicaManager:
         self.restored_ms, self.cluster_id = settings.restored_ms, settings.cluster_id
         self.summary_every = SUMMARY_EVERY_ENTRIES
         """The least number of entries between two stored summaries of a log. Simulations lower it."""
-        self._settings, self._store, self._transport = settings, store, transport
+        self._settings = settings
+        self._store = store
+        self._transport = transport
         self._links = LinkFlowControl(transport.has_room, self._is_backlogged)
         self.write_backlog = WriteBacklog()
-        self._clock, self._rng = clock, rng
-        self._wake, self.events = wake, events
+        self._clock = clock
+        self._rng = rng
+        self._wake = wake
+        self.events = events
         self._rearm = rearm
         self._application = application
         self.create_machine: Callable[[GroupId, TopicKind], StateMachine] = application.create_machine
@@ -283,7 +288,9 @@ class ReplicaManager:
         return Generation(self._next_generation - 1)
 
     def _open(self, row: ReplicaRow, is_new: bool = False, is_starting: bool = False) -> Replica:
-        settings, rng, now = self._settings.raft_of(row.group), Random(self._rng.getrandbits(64)), self._clock.tick()
+        settings = self._settings.raft_of(row.group)
+        rng = Random(self._rng.getrandbits(64))
+        now = self._clock.tick()
         opening = ReplicaOpener(self, self._store, settings, rng, now, is_starting)
         group = opening.create(row) if is_new else opening.open(row)
         self._hosted[group.id] = group
@@ -341,7 +348,8 @@ class ReplicaManager:
         The messages leave before the caches, timers and waiting requests are updated, so that the peers work meanwhile.
         """
         now = self._clock.tick()
-        outbox, links = self._outbox, self._links
+        outbox = self._outbox
+        links = self._links
         made = outbox.round
         self._outbox = RoundOutput(made.number + 1, links)
         if waited := self.elections.hold_next(now) + links.begin():
@@ -465,7 +473,8 @@ class ReplicaManager:
         wall_ms = self._clock.wall_ms()
         self.heartbeats.is_backlogged = self.write_backlog.is_long
         for node in self.heartbeats.nodes:
-            beat, ack = None, self.heartbeats.deferred_ack(node)
+            beat = None
+            ack = self.heartbeats.deferred_ack(node)
             if self.adaptive_timeout.may_beat(node, now):
                 beat = self.heartbeats.beat(node, wall_ms)
                 self.adaptive_timeout.asked(node, beat.sequence, now)

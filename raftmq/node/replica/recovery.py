@@ -268,11 +268,13 @@ class RecoveryParticipant:
     """
 
     def __init__(self, owner: ReplicaHost, store: Store) -> None:
-        self._owner, self._store = owner, store
+        self._owner = owner
+        self._store = store
 
     def held(self, replica: Replica) -> SurvivingReplica:
         """Return the state of `replica` that the controller needs to plan a recovery."""
-        node, row = replica.node, replica.row
+        node = replica.node
+        row = replica.row
         last_term = node.term_at(node.last_index)
         is_damaged = replica.status is ReplicaStatus.DAMAGED
         damaged = [row.generation] if is_damaged else []

@@ -514,7 +514,8 @@ class Replica:
         lost data) have changed.
         """
         commit = self._safe_commit(ready.committed_to)
-        before, changed = self.row, row_after_ready(self.row, ready, commit)
+        before = self.row
+        changed = row_after_ready(self.row, ready, commit)
         if changed is not before:
             self.row = replace(changed, commit_index=commit)
             outbox.round.ops.extend([PutReplica(self.row), *drop_damaged(before, self.row)])
@@ -568,7 +569,8 @@ class Replica:
             if start < self.machine.raft_start:
                 return  # remote segments are evicted whole
         try:
-            last, log_start = self.header(LogIndex(start - 1)), self.machine.log_start_offset
+            last = self.header(LogIndex(start - 1))
+            log_start = self.machine.log_start_offset
         except StorageError:
             self._failed_trim = start  # It follows the repair, unless a later trim removes the damage too.
             return
@@ -708,7 +710,8 @@ class Replica:
 
     def switched(self) -> None:
         """Resume from an installed snapshot, now that its data is durable and the replica's old data is gone."""
-        snapshot, self._snapshot = self._snapshot, None
+        snapshot = self._snapshot
+        self._snapshot = None
         assert snapshot is not None
         assert self._is_replaced
         self.status = self.status.follow(ReplicaEvent.END_SWITCH)

@@ -164,7 +164,8 @@ class Replication:
         entries, size = _for_core(cached)
         if size > LARGE_BYTES:
             return False
-        links, channel = outbox.links, Channel.RAFT
+        links = outbox.links
+        channel = Channel.RAFT
         for member in self._node.followers():
             if not (links.takes(group, member.node, channel, size) and self._takes_records(member.node)):
                 return False
@@ -179,8 +180,10 @@ class Replication:
         may follow it."""
         if order.first > order.last:
             return self._send_empty(group, order, outbox)
-        target, links = order.target, outbox.links
-        node, is_cached = target.node, order.first >= self._tail.first_index
+        target = order.target
+        links = outbox.links
+        node = target.node
+        is_cached = order.first >= self._tail.first_index
         has_room = self._takes_records(node)
         most = order.max_bytes if has_room else 1  # for a full disk, check only one entry per round
         size = READ_BYTES
@@ -189,7 +192,8 @@ class Replication:
             if key not in prepared:
                 prepared[key] = _for_core(self._tail.range(*key))
             entries, size = prepared[key]
-        is_large, is_on_bulk = is_cached and size > LARGE_BYTES, self._is_on_bulk(target)
+        is_large = is_cached and size > LARGE_BYTES
+        is_on_bulk = self._is_on_bulk(target)
         channel = Channel.BULK if is_large or is_on_bulk or not is_cached else Channel.RAFT
         # An append that overtook earlier ones would be rejected. Their replies lead to another attempt.
         could_overtake = is_large and not is_on_bulk and self._node.match_index(target) < order.prev_index
@@ -266,7 +270,8 @@ class Replication:
 
 def _for_core(entries: tuple[LogEntry, ...]) -> tuple[tuple[Entry, ...], int]:
     """Convert stored log entries to the Raft core's ``Entry`` type, and return them with their total size in bytes."""
-    wrapped, total = [], 0
+    wrapped = []
+    total = 0
     for entry in entries:
         membership = decode_membership(entry.inline) if entry.kind is EntryKind.MEMBERSHIP else None
         size = entry.size

@@ -26,7 +26,8 @@ class Scrubber:
     `bytes_per_s` per second. With 0 it does nothing."""
 
     def __init__(self, replicas: ReplicaManager, store: Store, reader: LogReader, bytes_per_s: int) -> None:
-        self._replicas, self._reader = replicas, reader
+        self._replicas = replicas
+        self._reader = reader
         self.bytes_per_s = bytes_per_s
         self.start_delay_s = 10.0
         self.rest_s = 3600.0

@@ -63,7 +63,8 @@ class QueuedState:
         return ((kind, key, value) for kind, stored in opened for key, value in self._changed(kind, stored))
 
     def _changed(self, kind: StateKind, stored: Iterator[tuple[bytes, bytes]]) -> Iterator[tuple[bytes, bytes]]:
-        values, dropped = self.values[kind], self._dropped[kind]
+        values = self.values[kind]
+        dropped = self._dropped[kind]
         if not (values or dropped):
             return stored
         kept = (row for row in stored if row[0] not in values and not any(_has(op, row[0]) for op in dropped))

@@ -85,7 +85,8 @@ class HiddenOffsets:
         records_before = size_before = 0
         for first, end, records, size in zip(*[iter(summary.hidden_ranges)] * 4, strict=True):
             hidden._runs.append(_Run(first, end, records, size, records_before, size_before))
-            records_before, size_before = records_before + records, size_before + size
+            records_before = records_before + records
+            size_before = size_before + size
         for producer, *run in zip(*[iter(summary.open_ranges)] * 5, strict=True):
             hidden._open.setdefault(producer, []).append(_Run(*run))
         return hidden

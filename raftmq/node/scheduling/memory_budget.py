@@ -161,7 +161,8 @@ class MemoryBudget:
         who hold little. If the request `is_admitted` and needs room for its log entry, publishes do not count: they
         may all be waiting for the same.
         """
-        responses, least = self.by_purpose[Purpose.RESPONSES], self.capacity // LEAST_SHARE
+        responses = self.by_purpose[Purpose.RESPONSES]
+        least = self.capacity // LEAST_SHARE
         used = self.used - responses - (self.by_purpose[Purpose.PUBLISHES] if is_admitted else 0)
         allowed = max(self.allowed - responses, least)
         if not used or used + size <= allowed:
@@ -290,7 +291,8 @@ class Reservation:
 
     def resize(self, size: int) -> None:
         """Count `size` bytes from now on, whether or not they fit. Use it for memory that is already allocated."""
-        budget, change = self._budget, size - self.size
+        budget = self._budget
+        change = size - self.size
         if not change:
             return
         if not self.size:

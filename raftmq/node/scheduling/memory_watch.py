@@ -116,7 +116,8 @@ class MemoryWatch:
 
     def look(self) -> None:
         """Take one measurement. Reading /proc takes microseconds and never waits for a disk."""
-        budget, self._is_due = self._budget, False
+        budget = self._budget
+        self._is_due = False
         with suppress(OSError):  # the process has run out of file descriptors
             budget.observe(self._look())
             if budget.is_tight:

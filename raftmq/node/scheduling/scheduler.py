@@ -234,14 +234,16 @@ class Scheduler:
         if (window_s := now_s - self._window_began_s) >= LOAD_WINDOW_S:
             if self._spent_s >= LOADED_SHARE * window_s:
                 self._loaded_until_s = now_s + LOADED_FOR_S
-            self._spent_s, self._window_began_s = 0.0, now_s
+            self._spent_s = 0.0
+            self._window_began_s = now_s
 
     def _serve(self) -> None:
         queue = self._queue
         work_clock = self._work_clock
         while queue.size and self.left_s > 0:
             lane, (flow, step, since_s) = queue.take()
-            left_s, worked_s = self.left_s, work_clock() if work_clock else 0.0
+            left_s = self.left_s
+            worked_s = work_clock() if work_clock else 0.0
             try:
                 step()
             finally:
@@ -306,7 +308,8 @@ class _Scheduled(_Step, Coroutine[Any, Any, T], Generic[T]):
 
     def _take_error(self) -> BaseException | None:
         """Return the error without keeping it in a variable, which would form a cycle with its traceback."""
-        error, self._error = self._error, None
+        error = self._error
+        self._error = None
         return error
 
     def send(self, _value: None, /) -> Any:
@@ -389,7 +392,8 @@ def _create_task(
 
 async def _moved(step: _Step, work: Coroutine[Any, Any, T], flow: Flow, work_class: WorkClass) -> T:
     before = step.flow, step.work_class
-    step.flow, step.work_class = flow, work_class
+    step.flow = flow
+    step.work_class = work_class
     try:
         return await work
     finally:
@@ -424,7 +428,8 @@ def collect_wait_s() -> float:
     """Return how long the current task has waited for its turns since it last called this."""
     if (step := _running.step) is None:
         return 0.0
-    waited_s, step.waited_s = step.waited_s, 0.0
+    waited_s = step.waited_s
+    step.waited_s = 0.0
     return waited_s
 
 

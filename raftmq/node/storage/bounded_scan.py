@@ -28,7 +28,8 @@ def bounded_scan(database: Database, family: Family, begin: bytes, end: bytes) -
 
 
 def _rows(database: Database, family: Family, cursor: Cursor, position: bytes, end: bytes) -> Iterator[Row]:
-    window_end, width = end, SKIPS_MAX
+    window_end = end
+    width = SKIPS_MAX
     while True:
         try:
             for row in cursor:

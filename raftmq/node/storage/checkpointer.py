@@ -71,8 +71,12 @@ class Checkpointer:
         spare_bytes: Callable[[], int],
         failed: Callable[[BaseException], object],
     ) -> None:
-        self._store, self._database, self._pending = store, store.database, store.pending
-        self._cluster_version, self._spare_bytes, self._failed = cluster_version, spare_bytes, failed
+        self._store = store
+        self._database = store.database
+        self._pending = store.pending
+        self._cluster_version = cluster_version
+        self._spare_bytes = spare_bytes
+        self._failed = failed
         self._tails = store.database.tail_sizes
         self.mover = Mover(store)
         self._interval = min(interval_bytes, self._database.tuning.checkpoint_bytes)
@@ -188,7 +192,8 @@ class Checkpointer:
         """Move the long tails, and return their size. Raises StorageStalled if there is no space for them."""
         mover = self.mover
         moved_before = self._reclaimed_at = mover.moved_bytes
-        written_before, began = self._tails.written_bytes, time.monotonic()
+        written_before = self._tails.written_bytes
+        began = time.monotonic()
         with closing(mover.move_tails()) as steps:
             for step in steps:
                 if self._stopping.is_set():
@@ -236,8 +241,10 @@ class Checkpointer:
 
     def _short_tail_bytes(self) -> int:
         """Estimate from a sample how much the tails take that are too short to move. Removed entries do not count."""
-        logs, most = self._database.generations, self._store.sizes.move_bytes_min
-        sample, size = self._rng.sample(logs, min(len(logs), SAMPLED_TAILS)), 0
+        logs = self._database.generations
+        most = self._store.sizes.move_bytes_min
+        sample = self._rng.sample(logs, min(len(logs), SAMPLED_TAILS))
+        size = 0
         for generation in sample:
             try:
                 entries = self._database.read_oldest(generation, LogIndex(0), most, most)

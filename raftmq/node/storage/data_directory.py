@@ -126,7 +126,8 @@ class DataDirectory:
 
     def _fatal_problems(self) -> Iterator[str]:
         """Yield the reasons why a node must not use this directory."""
-        status, names = os.fstat(self._descriptor), self._names()
+        status = os.fstat(self._descriptor)
+        names = self._names()
         is_foreign = status.st_uid != os.geteuid()
         if strange := sorted(names - _OURS - ({INNER} if is_foreign else set())):
             yield (

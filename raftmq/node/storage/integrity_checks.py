@@ -33,7 +33,8 @@ def checked(generation: Generation, first: LogIndex | None, entries: Iterable[Lo
 
     The hash chain is checked from the second entry on, because only the caller knows what precedes the first.
     """
-    expected, chain = first, None
+    expected = first
+    chain = None
     for entry in entries:
         if entry.index != expected and expected is not None:
             raise StorageError(
@@ -45,5 +46,6 @@ def checked(generation: Generation, first: LogIndex | None, entries: Iterable[Lo
                 f"the running checksum of a replica's stored log does not match at entry {entry.index} (storage "
                 f"generation {generation})"
             )
-        expected, chain = LogIndex(entry.index + 1), entry.chain
+        expected = LogIndex(entry.index + 1)
+        chain = entry.chain
         yield entry

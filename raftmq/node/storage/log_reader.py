@@ -84,7 +84,8 @@ class StoredLogs:
         """Read the entries [first, last], or the longest prefix within `max_bytes`, but at least one."""
         if first > last:
             return []
-        begin, end = pair_key(generation, first), pair_key(generation, last + 1)
+        begin = pair_key(generation, first)
+        end = pair_key(generation, last + 1)
         entries: list[LogEntry] = []
         size = 0
         with self._database.scans(((Family.LOG, begin, end), (Family.PAYLOAD, begin, end))) as (rows, payloads):
@@ -124,7 +125,8 @@ class StoredLogs:
             (Family.PAYLOAD, low, high),
         )
         batches: list[BatchRow] = []
-        size, expected = 0, first
+        size = 0
+        expected = first
         # If `first` is None and the range has a row, there are batches after `offset` but none contains it.
         with self._database.scans(limits) as (rows, payloads):
             for key, value in rows:

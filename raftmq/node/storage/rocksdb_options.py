@@ -101,7 +101,8 @@ def family_options(tuning: Tuning, caches: Mapping[Family, Cache]) -> dict[str, 
 
 
 def _family(family: Family, tuning: Tuning, cache: Cache) -> Options:
-    options, table = Options(raw_mode=True), BlockBasedOptions()
+    options = Options(raw_mode=True)
+    table = BlockBasedOptions()
     table.set_block_cache(cache)
     options.set_block_based_table_factory(table)
     if family not in (Family.LOG, Family.PAYLOAD):

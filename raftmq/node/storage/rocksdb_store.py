@@ -151,7 +151,8 @@ class RocksStore(StoredLogs):
         That file is synced at most once per ``SETTLE_EVERY_S``, because syncing a second file would delay every
         acknowledgement. It is synced at once if its upper bounds on terms or groups were raised; see the README.
         """
-        sequence, mark = self._database.sequence, self._marker.mark
+        sequence = self._database.sequence
+        mark = self._marker.mark
         if sequence == mark.sequence:
             self.settle()
             return

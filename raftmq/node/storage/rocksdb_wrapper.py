@@ -221,7 +221,8 @@ def _repair_and_repeat(read: Callable[[], T], error: Exception, repair: Callable
         try:
             return read()
         except Exception as again:  # noqa: BLE001  the binding has no classes of errors
-            is_same, error = str(again) == str(error), again
+            is_same = str(again) == str(error)
+            error = again
             if is_same:
                 break
     _raise_unless_damage(error)
@@ -402,11 +403,13 @@ class Database:
         copied first. If the family writes no more blob files, the copies would go to its table files, where every later
         compaction rewrites them. Only a small remainder may go there. Raises the same errors as ``flush``.
         """
-        stored, garbage = self._property(family, "live-blob-file-size"), self.blob_garbage_bytes(family)
+        stored = self._property(family, "live-blob-file-size")
+        garbage = self.blob_garbage_bytes(family)
         if garbage * _GARBAGE_SHARE_MIN <= stored:
             return
         live = stored - garbage
-        during, after = {_AGE_CUTOFF: str(1 if live <= copy_bytes_max else copy_bytes_max / stored)}, {_AGE_CUTOFF: "0"}
+        during = {_AGE_CUTOFF: str(1 if live <= copy_bytes_max else copy_bytes_max / stored)}
+        after = {_AGE_CUTOFF: "0"}
         if are_blobs_disabled and live > self._inline_bytes_max:
             during["enable_blob_files"], after["enable_blob_files"] = "true", "false"
         with self._compaction(family) as table:

@@ -189,18 +189,22 @@ def _write(database: Database, replicas: Iterable[ReplicaRow], node: dict[bytes,
 
 
 def _boot(database: Database, directory: DataDirectory, before: DiskIdentity, found: _Found) -> OpenedDirectory:
-    mark, problem = found.mark, found.problem
+    mark = found.mark
+    problem = found.problem
     if mark is not None and found.store_id != before.store_id:
-        mark, problem = None, "the sync checkpoint belongs to another disk"
+        mark = None
+        problem = "the sync checkpoint belongs to another disk"
     if mark is not None:
         problem = loss(mark, before.boot_count, database.sequence)
     rows = _read_raft_state(database, directory, before)
     catalog = Catalog(StoredLogs(database))
     check_segment_directory(directory.segments, catalog, rows, has_lost_writes=problem is not None)
-    disk, raised = replace(before, boot_count=next_boot(mark, before.boot_count)), tuple[ReplicaRow, ...]()
+    disk = replace(before, boot_count=next_boot(mark, before.boot_count))
+    raised = tuple[ReplicaRow, ...]()
     if problem is not None:
         suspicion = suspect(rows, mark, before.lost)
-        disk, raised = replace(disk, lost=suspicion.lost), suspicion.rows
+        disk = replace(disk, lost=suspicion.lost)
+        raised = suspicion.rows
     _write(database, raised, {IDENTITY_KEY: encode_identity(disk)})
     database.flush(Family.NODE)
     mark = first_mark(disk, mark, read_replicas(database), database.sequence)

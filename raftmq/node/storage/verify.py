@@ -249,7 +249,8 @@ def _rows(database: Database, report: Report) -> Iterator[ReplicaRow]:
 
 def _generations(database: Database, family: Family) -> Iterator[int]:
     """Yield the ids of the copies of replica data that the column family `family` holds."""
-    begin, end = generation_range(Generation(0))[0], generation_range(Generation(GENERATION_MAX))[1]
+    begin = generation_range(Generation(0))[0]
+    end = generation_range(Generation(GENERATION_MAX))[1]
     with database.scan(family, begin, end) as cursor:
         while (row := cursor.next()) is not None:
             generation = Generation(value_number(row[0][:8]))

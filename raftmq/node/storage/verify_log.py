@@ -143,7 +143,8 @@ class _Check:
 
     def _files(self, logs: SegmentedLogs) -> bytes | None:
         """Check the entries in segment files, and return the running checksum after them if it is known."""
-        generation, report = self._row.generation, self._report
+        generation = self._row.generation
+        report = self._report
         chain: bytes | None = self._row.anchor.chain
         for segment in logs.catalog.get(generation):
             index = segment.first_index
@@ -151,13 +152,16 @@ class _Check:
                 while index < segment.next_index:
                     for entry in logs.reader.entries(generation, (segment,), index, segment.next_index - 1, READ_BYTES):
                         self._entry(index, entry.row, chain)
-                        index, chain = index + 1, entry.chain
+                        index = index + 1
+                        chain = entry.chain
                         report.payload_bytes += len(entry.payload)
                         if entry.kind is EntryKind.DATA:
                             self._check_batch_header(entry)
             except StorageError as error:
                 report.problem(f"entries {index} to {segment.next_index - 1}: {error}")
-                report.next_index, chain, self._replays = LogIndex(segment.next_index), None, False
+                report.next_index = LogIndex(segment.next_index)
+                chain = None
+                self._replays = False
             self._tail_start = LogIndex(segment.next_index), Offset(segment.next_offset)
         return chain
 
@@ -165,7 +169,8 @@ class _Check:
         """Check every log entry with its payload and index entries. Raises StorageError if a column family cannot be
         read to its end.
         """
-        generation, report = self._row.generation, self._report
+        generation = self._row.generation
+        report = self._report
         chain = self._files(logs)
         low, high = generation_range(generation)
         families = (Family.LOG, Family.PAYLOAD, Family.OFFSETS, Family.TIMES)
@@ -190,7 +195,8 @@ class _Check:
     def _entry(self, index: int, value: bytes, chain: bytes | None) -> LogEntry | None:
         """Verify and return one stored log entry, or return None if it is unreadable. `chain` is the log's running
         checksum at the previous entry, or None if that is unknown."""
-        report, last = self._report, self._last
+        report = self._report
+        last = self._last
         expected = report.next_index
         report.next_index = LogIndex(index + 1)
         if index != expected:
@@ -238,7 +244,8 @@ class _Check:
     def _check_records(
         self, entry: LogEntry, payload: bytes | None, offsets: _CompanionRows, times: _CompanionRows
     ) -> None:
-        report, index = self._report, entry.index
+        report = self._report
+        index = entry.index
         if payload is None:
             report.problem(f"entry {index}: its payload is missing")
         else:
@@ -255,7 +262,8 @@ class _Check:
         self._check_second(entry, times)
 
     def _check_batch_header(self, entry: LogEntry) -> None:
-        report, index = self._report, entry.index
+        report = self._report
+        index = entry.index
         try:
             header = types_pb2.BatchHeader.FromString(entry.inline)
         except DecodeError:
@@ -272,7 +280,8 @@ class _Check:
         second = entry.wall_ms // TIME_BUCKET_MS
         if second <= self._newest_second:
             return
-        is_first, self._newest_second = self._newest_second < 0, second
+        is_first = self._newest_second < 0
+        self._newest_second = second
         stored = times.take(pair_key(self._row.generation, second))
         if stored is None:
             if not (is_first and self._tail_start[0] > 1):
@@ -300,7 +309,8 @@ class _Check:
 
     def state(self) -> None:
         """Check that the persisted state machine state matches the log. Raises StorageError."""
-        report, last = self._report, self._last
+        report = self._report
+        last = self._last
         end = self._row.raft_start - 1 if last is None else last.index
         if self._applied > end:
             report.problem(f"derived state is at log index {self._applied}, but the log ends at {end}")
@@ -340,7 +350,8 @@ class _Check:
             self._replayed_rows = {(kind, key): value for kind, key, value in rows if value is not None}
 
     def _read_state(self) -> dict[tuple[StateKind, bytes], bytes]:
-        logs, generation = StoredLogs(self._database), self._row.generation
+        logs = StoredLogs(self._database)
+        generation = self._row.generation
         try:
             return {(kind, key): value for kind in StateKind for key, value in logs.state(generation, kind)}
         except StorageError as error:
@@ -374,7 +385,9 @@ class _Check:
 
     def row(self) -> None:
         """Check the replica's stored term, commit index and configurations against its log."""
-        row, report, last = self._row, self._report, self._last
+        row = self._row
+        report = self._report
+        last = self._last
         if last is None:
             return
         if row.hard_state.term < last.term:

@@ -68,7 +68,8 @@ class _Check:
         self._keys = self._deletions = 0
 
     def records(self) -> None:
-        row, found = self._row, SegmentRow(self._row.before, self._row.deletions_before, self._row.log_start)
+        row = self._row
+        found = SegmentRow(self._row.before, self._row.deletions_before, self._row.log_start)
         for key, value in self._logs.held(self._generation, RECORD, KEY):
             try:
                 offset, kept = key_offset(key), decode_kept(value)
@@ -91,7 +92,8 @@ class _Check:
     def _record(self, offset: Offset, record: types_pb2.Record, size: int, digest: bytes) -> None:
         if not record.HasField("key"):
             return
-        key, is_deletion = hash_of_key(record.key), not record.HasField("value")
+        key = hash_of_key(record.key)
+        is_deletion = not record.HasField("value")
         by_key, by_offset = self._logs.held_values(self._generation, [KEY + key, deletion_key(offset)])
         if by_key != encode_indexed(offset, size, is_deletion, digest):
             self._problem(

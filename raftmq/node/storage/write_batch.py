@@ -56,7 +56,8 @@ class LogChange:
 
     def append(self, entries: Sequence[LogEntry]) -> None:
         if self.entries and entries:
-            first, last = entries[0].index, self.entries[-1].index
+            first = entries[0].index
+            last = self.entries[-1].index
             assert first == last + 1, f"entry {first} cannot follow entry {last}"
         self.entries += entries
 
@@ -178,7 +179,9 @@ class BatchBuilder:
             case DropState(generation, kind, begin, end):
                 self.batch.delete_range(Family.STATE, *state_range(generation, kind, begin, end))
             case PutHeld(generation, rows):
-                put, delete, prefix = self.batch.put, self.batch.delete, held_key(generation, b"")
+                put = self.batch.put
+                delete = self.batch.delete
+                prefix = held_key(generation, b"")
                 for key, kept in rows:
                     if kept is None:
                         delete(Family.HELD, prefix + key)
@@ -236,7 +239,9 @@ class BatchBuilder:
         return Tail(op.index, bucket)
 
     def _append(self, generation: Generation, entries: Sequence[LogEntry], tail: Tail) -> Tail:
-        put, bucket, size = self.batch.put, tail.bucket, 0
+        put = self.batch.put
+        bucket = tail.bucket
+        size = 0
         index = entries[0].index if tail.next_index is None else tail.next_index
         for entry in entries:
             assert entry.index == index, f"entry {entry.index} cannot follow entry {index - 1}"

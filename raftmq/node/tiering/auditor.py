@@ -23,7 +23,9 @@ class Auditor:
     """Checks the evicted segments of the partitions that this node leads. Methods raise ObjectStoreError."""
 
     def __init__(self, bucket: Bucket, replicas: ReplicaManager, entropy: Callable[[int], bytes]) -> None:
-        self._bucket, self._replicas, self._entropy = bucket, replicas, entropy
+        self._bucket = bucket
+        self._replicas = replicas
+        self._entropy = entropy
         self._sampled_at: float | None = None
 
     async def compare(self, sizes: Mapping[str, int]) -> None:
@@ -31,7 +33,9 @@ class Auditor:
 
         A listing does not show changed bytes. So once an hour, one random segment is read whole.
         """
-        bucket, count, sample = self._bucket, 0, None
+        bucket = self._bucket
+        count = 0
+        sample = None
         async for group, segment in self._evicted():
             size = sizes.get(layout.segment_key(bucket.cluster_id, group, segment.name))
             known = bucket.losses.cause(group, segment)

@@ -80,8 +80,12 @@ class Bucket:
         bytes_per_s: int = 0,
         losses: Losses | None = None,
     ) -> None:
-        self.cluster_id, self.losses = cluster_id, losses or Losses()
-        self._store, self._compute, self._cache_bytes, self._bytes_per_s = store, compute, cache_bytes, bytes_per_s
+        self.cluster_id = cluster_id
+        self.losses = losses or Losses()
+        self._store = store
+        self._compute = compute
+        self._cache_bytes = cache_bytes
+        self._bytes_per_s = bytes_per_s
         self._cache: OrderedDict[_Place, tuple[list[Any], int]] = OrderedDict()
         """The decoded blocks and indexes with their sizes, least recently used first."""
         self._loads: dict[_Place, asyncio.Task[list[Any] | NotReady]] = {}
@@ -174,7 +178,8 @@ class Bucket:
         offset: Offset | None = None,
     ) -> list[LogEntry]:
         """Return the entries of the first block for which `reaches` is true, or only its piece with `offset`."""
-        segment, self._used_until = segments[0], asyncio.get_running_loop().time() + UNREAD_S
+        segment = segments[0]
+        self._used_until = asyncio.get_running_loop().time() + UNREAD_S
         key, *_ = index_place = self._index_place(group, segment)
         try:
             async with asyncio.timeout(WAIT_S):
@@ -203,7 +208,8 @@ class Bucket:
 
         The result is a power of two, so that the pieces stay the same while the number of readers changes a little.
         """
-        now, readers = asyncio.get_running_loop().time(), self._readers
+        now = asyncio.get_running_loop().time()
+        readers = self._readers
         readers[group] = now
         readers.move_to_end(group)
         while next(iter(readers.values())) < now - UNREAD_S:
@@ -254,7 +260,8 @@ class Bucket:
         If it is in use, it keeps that size for a while, so that pieces and read-ahead adapt. Otherwise, repeated calls
         would evict blocks before their readers have finished them.
         """
-        self._reduced_bytes, self._reduced_until = min(size, self._cache_bytes), self._used_until
+        self._reduced_bytes = min(size, self._cache_bytes)
+        self._reduced_until = self._used_until
         excess = sum(unread for unread, _ in self._unread.values()) - size // 2
         while excess > 0:
             place, (unread, _) = self._unread.popitem()  # the furthest read-ahead goes first

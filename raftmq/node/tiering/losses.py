@@ -12,7 +12,8 @@ from raftmq.core.records.manifest import RemoteSegment
 
 _log = structlog.get_logger(__name__)
 
-MISSING, DAMAGED = "missing", "damaged"
+MISSING = "missing"
+DAMAGED = "damaged"
 
 
 class Losses:
@@ -28,7 +29,8 @@ class Losses:
 
     def note(self, group: GroupId, segment: RemoteSegment, cause: str) -> None:
         """Record what a check of the segment has found. An empty `cause` means that it is intact."""
-        was_lost, found = bool(self.cause(group, segment)), self._image().partition(group)
+        was_lost = bool(self.cause(group, segment))
+        found = self._image().partition(group)
         if cause:
             self._lost.setdefault(group, {})[segment.name] = segment, cause
         elif was_lost:

@@ -34,7 +34,10 @@ class Ownership:
     """`grace_s` must exceed the time between two checks of any process. All methods raise ObjectStoreError."""
 
     def __init__(self, store: ObjectStore, cluster_id: str, claim: Claim, grace_s: float) -> None:
-        self._store, self._cluster_id, self._claim, self._grace_s = store, cluster_id, claim, grace_s
+        self._store = store
+        self._cluster_id = cluster_id
+        self._claim = claim
+        self._grace_s = grace_s
         self._claimed_at: float | None = None
         self._disks: set[int] = set()
         """The disks whose claims were ever seen."""
@@ -51,7 +54,9 @@ class Ownership:
             return await self._check()
 
     async def _check(self) -> bool:
-        store, mine, now = self._store, self._claim, asyncio.get_running_loop().time
+        store = self._store
+        mine = self._claim
+        now = asyncio.get_running_loop().time
         keys, claims = await self._list()
         if mine not in claims or self._claimed_at is None:
             self._claimed_at = None

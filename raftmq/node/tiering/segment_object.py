@@ -25,9 +25,11 @@ def encode(
     previous: Anchor, entries: Sequence[LogEntry], hidden: tuple[HiddenRange, ...], nonce: bytes
 ) -> tuple[RemoteSegment, bytes]:
     """Return the manifest's row for `entries`, and their object."""
-    first, last = entries[0], entries[-1]
+    first = entries[0]
+    last = entries[-1]
     content, blocks, crc = encode_append((), 0, entries, block_bytes=BLOCK_BYTES, page_bytes=1)
-    size, record_bytes = sum(entry.size for entry in entries), sum(entry.size for entry in entries if entry.count)
+    size = sum(entry.size for entry in entries)
+    record_bytes = sum(entry.size for entry in entries if entry.count)
     segment = RemoteSegment(
         first.index, last.index, first.base_offset, last.next_offset, size, record_bytes, first.wall_ms, last.wall_ms,
         hidden, nonce, len(content), blocks, crc, previous.term, previous.chain, previous.log_tick, previous.wall_ms,

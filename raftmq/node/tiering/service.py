@@ -37,7 +37,8 @@ class Tiering:
         compute: Compute,
         entropy: Callable[[int], bytes],
     ) -> None:
-        self.bucket, cluster_id = bucket, bucket.cluster_id
+        self.bucket = bucket
+        cluster_id = bucket.cluster_id
         claim = Claim(disk.store_id, disk.boot_count, entropy(NONCE_BYTES).hex())
         self.ownership = Ownership(store, cluster_id, claim, GRACE_SWEEPS * config.sweep_interval_ms / 1000)
         self.uploader = Uploader(

@@ -58,8 +58,14 @@ class Sweeper:
         auditor: Auditor,
     ) -> None:
         self._auditor = auditor
-        self._config, self._store, self._cluster_id, self._ownership = config, store, cluster_id, ownership
-        self._replicas, self._image, self._clock, self._compute = replicas, image, clock, compute
+        self._config = config
+        self._store = store
+        self._cluster_id = cluster_id
+        self._ownership = ownership
+        self._replicas = replicas
+        self._image = image
+        self._clock = clock
+        self._compute = compute
         self._may_delete = False
         self._failed_writes = 0
         self._write_error: ObjectStoreError | None = None
@@ -120,7 +126,8 @@ class Sweeper:
     async def _delete_garbage(self, listed: Sequence[ObjectInfo]) -> None:
         folders = await self._compute(partial(layout.folders_in, (one.key for one in listed)))
         await self._check()
-        self._failed_writes, self._write_error = 0, None
+        self._failed_writes = 0
+        self._write_error = None
         for group, folder in sorted(folders.items()):
             image = self._image()
             if group in image.groups or group >= image.next_group_id:

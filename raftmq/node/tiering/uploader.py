@@ -66,11 +66,16 @@ class Uploader:
         compute: Compute,
         entropy: Callable[[int], bytes],
     ) -> None:
-        self._config, self._bucket, self._ownership = config, bucket, ownership
+        self._config = config
+        self._bucket = bucket
+        self._ownership = ownership
         self._replicas = replicas
         self._reader = reader
         self._maintenance = maintenance
-        self._image, self._clock, self._compute, self._entropy = image, clock, compute, entropy
+        self._image = image
+        self._clock = clock
+        self._compute = compute
+        self._entropy = entropy
         self._working: set[GroupId] = set()
         self._uploads = asyncio.Semaphore(AT_ONCE)
         self._backoff_turns = 0
@@ -97,7 +102,8 @@ class Uploader:
 
     def _led(self, group: GroupId) -> tuple[Replica, PartitionMachine, TopicSettings] | None:
         """Return a partition that this node leads, if it is or was tiered."""
-        replica, found = self._replicas.led.get(group), self._image().partition(group)
+        replica = self._replicas.led.get(group)
+        found = self._image().partition(group)
         if replica is None or found is None or not (found[0].settings.tiered or found[0].was_tiered):
             return None
         if not replica.can_serve() or not isinstance(machine := replica.machine, PartitionMachine):
@@ -157,7 +163,9 @@ class Uploader:
 
     def _evictable(self, replica: Replica, machine: PartitionMachine, settings: TopicSettings) -> list[RemoteSegment]:
         """Return the listed segments that exceed local retention and that no follower waits for."""
-        extents, wall_ms, maintenance = replica.extents, self._clock.wall_ms(), self._maintenance
+        extents = replica.extents
+        wall_ms = self._clock.wall_ms()
+        maintenance = self._maintenance
 
         def is_due(one: RemoteSegment) -> bool:
             return _exceeds(settings, wall_ms - one.last_wall_ms, extents.size_from(LogIndex(one.last_index + 1)))
@@ -201,7 +209,8 @@ class Uploader:
 
     def _witnesses(self, replica: Replica) -> list[tuple[GroupId, RemoteSegment]]:
         """Return the newest segments that a partition has evicted, newest first, and its oldest one."""
-        manifest, start = replica.manifest, replica.machine.log_start_offset
+        manifest = replica.manifest
+        start = replica.machine.log_start_offset
         if manifest is None or manifest.cluster_id != self._bucket.cluster_id:
             return []
         found = manifest.live_before(replica.row.raft_start, start, WITNESSES_MAX)[::-1]
@@ -215,7 +224,8 @@ class Uploader:
                 f"the object {segment.name} is lost and its first records were deleted, so it cannot be rebuilt: no "
                 f"records leave the disks until it is put back, or those before {segment.next_offset} are deleted"
             )
-        entries, index = list[LogEntry](), segment.first_index
+        entries = list[LogEntry]()
+        index = segment.first_index
         while index <= segment.last_index:
             entries += await self._reader.read_entries(
                 replica.generation, index, segment.last_index, segment_object.BLOCK_BYTES
@@ -228,7 +238,9 @@ class Uploader:
 
     def _next_upload(self, replica: Replica, machine: PartitionMachine, settings: TopicSettings) -> LogIndex | None:
         """Return the index from which to read the next segment, if one is due."""
-        extents, manifest, config = replica.extents, machine.manifest, self._config
+        extents = replica.extents
+        manifest = machine.manifest
+        config = self._config
         offset = max(manifest.next_offset, machine.log_start_offset)
         if offset >= machine.last_stable_offset:
             return None
@@ -238,7 +250,8 @@ class Uploader:
         first = max(manifest.end(machine.raft_start), replica.row.raft_start)
         if manifest.next_offset <= machine.log_start_offset:
             first = max(first, oldest.first_index)
-        age_ms, size = self._clock.wall_ms() - oldest.last_wall_ms, extents.size_from(first)
+        age_ms = self._clock.wall_ms() - oldest.last_wall_ms
+        size = extents.size_from(first)
         is_worthwhile = size >= config.segment_bytes or age_ms >= config.segment_ms
         return first if is_worthwhile and _exceeds(settings, age_ms, size) else None
 
@@ -256,7 +269,8 @@ class Uploader:
             return None  # the entries were trimmed or deleted during the read
         if not entries:
             return None
-        begin, end = entries[0].base_offset, entries[-1].next_offset
+        begin = entries[0].base_offset
+        end = entries[-1].next_offset
         records, hidden_bytes = replica.extents.hidden.between(begin, end)
         hidden = (HiddenRange(begin, end, min(records, end - begin), hidden_bytes),) if records else ()
         segment, content = await self._compute(
@@ -274,9 +288,12 @@ class Uploader:
         log start. Also return what precedes them. The reads are small, so that they do not hold up consumers.
         """
         read = partial(self._reader.read_entries, replica.generation)
-        last, stable = LogIndex(min(machine.applied_index, replica.node.persisted_index)), machine.last_stable_offset
+        last = LogIndex(min(machine.applied_index, replica.node.persisted_index))
+        stable = machine.last_stable_offset
         start = machine.log_start_offset if machine.manifest.next_offset <= machine.log_start_offset else None
-        previous, entries, room = replica.row.anchor, list[LogEntry](), self._config.segment_bytes
+        previous = replica.row.anchor
+        entries = list[LogEntry]()
+        room = self._config.segment_bytes
         if not replica.can_serve() or not replica.row.raft_start <= index <= last:
             return previous, entries
         if index > replica.row.raft_start:

@@ -396,7 +396,10 @@ def _decode_message(wire: Any, source: ReplicaId, target: ReplicaId) -> GroupMes
     """Validate and decode a protobuf ``RaftMessage``. Raises MalformedFrame. `wire` is typed ``Any`` to avoid casts on
     this hot path.
     """
-    sender, receiver, group, term = wire.source, wire.target, wire.group, wire.term
+    sender = wire.source
+    receiver = wire.target
+    group = wire.group
+    term = wire.term
     address = source, target, term
     if (sender.node, sender.store) != source:
         raise MalformedFrame(
@@ -434,17 +437,23 @@ def _decode_append_entries(address: _Address, wire: Any) -> Message:
                 f"an AppendEntries of term {leader_term} has an invalid sequence: entry ({sealed.index}, term "
                 f"{sealed.term}) cannot follow ({index}, term {term})"
             )
-        index, term, kind = sealed.index, sealed.term, sealed.kind
+        index = sealed.index
+        term = sealed.term
+        kind = sealed.kind
         membership = decode_membership(sealed.inline) if kind is EntryKind.MEMBERSHIP else None
         entries.append(Entry(index, term, kind, sealed, sealed.size, membership))
-    commit, admission = wire.commit_index, wire.admission
+    commit = wire.commit_index
+    admission = wire.admission
     if (largest := max(index, commit, admission)) > NUMBER_MAX or prev_term > TERM_MAX:
         raise _too_large(("term", prev_term, TERM_MAX), ("log index or membership change number", largest, NUMBER_MAX))
     return AppendEntries(source, target, leader_term, prev_index, prev_term, tuple(entries), commit, admission)
 
 
 def _decode_append_reply(address: _Address, wire: Any) -> Message:
-    match, prev, commit, admission = wire.match_index, wire.prev_index, wire.commit_index, wire.admission
+    match = wire.match_index
+    prev = wire.prev_index
+    commit = wire.commit_index
+    admission = wire.admission
     if (largest := max(match, prev, commit, admission)) > NUMBER_MAX or wire.hint_term > TERM_MAX:
         raise _too_large(
             ("log index or membership change number", largest, NUMBER_MAX), ("term", wire.hint_term, TERM_MAX)

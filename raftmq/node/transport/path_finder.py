@@ -158,7 +158,8 @@ class PathFinder:
 
     def on_stall(self, node: NodeId) -> None:
         """Note that an answer of `node` is overdue. On a lossy link, that happens long before a connection fails."""
-        peer, now = self._peers.get(node), asyncio.get_running_loop().time()
+        peer = self._peers.get(node)
+        now = asyncio.get_running_loop().time()
         if peer is not None and peer.is_connected and peer.path == DIRECT and now >= peer.ignores_stalls_until:
             peer.ignores_stalls_until = now + RECHECK_S * self._user.slack(node)
             self._start_search(peer)

@@ -71,7 +71,8 @@ class Resolver:
 
 def _look_up(host: str, port: int, name: _Name, lookup: Future[None]) -> None:
     try:
-        name.addresses, name.error = tuple(socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)), ""
+        name.addresses = tuple(socket.getaddrinfo(host, port, type=socket.SOCK_STREAM))
+        name.error = ""
     except OSError as error:
         name.error = error.strerror or str(error)
         if error.errno == socket.EAI_NONAME:  # Unlike a timeout or a server failure, this is an answer.

@@ -56,7 +56,8 @@ class SendQueue:
 
     def has_room(self, channel: Channel, more: int) -> bool:
         """Return whether the queue has capacity for entries. See ``interfaces.Transport.has_room``."""
-        held, limits = self.bytes + more, self._limits
+        held = self.bytes + more
+        limits = self._limits
         return held == 0 or (held < limits.max_bytes // ROOM[channel] and self.pieces < limits.max_pieces // 2)
 
     def offer(self, pieces: Sequence[Piece]) -> bool:

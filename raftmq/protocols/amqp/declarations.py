@@ -334,7 +334,8 @@ def group_settings(declared: Declaration, vhost: VirtualHost = DEFAULT_VHOST) ->
     would drop it, although no client has asked for that.
     """
     given = declared.arguments
-    exchange, ttl_ms = given.get("x-dead-letter-exchange"), given.get("x-message-ttl")
+    exchange = given.get("x-dead-letter-exchange")
+    ttl_ms = given.get("x-message-ttl")
     fate: Any = "drop" if exchange is None else "park"
     is_limited = "x-max-length" in given or "x-max-length-bytes" in given
     returns_max = given.get("x-delivery-limit", QUORUM_DELIVERY_LIMIT if given.get("x-queue-type") == "quorum" else -1)

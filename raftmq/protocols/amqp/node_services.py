@@ -96,7 +96,8 @@ class AmqpNode:
             )
 
     def _follow(self) -> None:
-        before, image = self._image, self.context.cluster.image
+        before = self._image
+        image = self.context.cluster.image
         if image is before or not self.context.cluster.was_current():
             return
         self._image = image

@@ -47,7 +47,8 @@ from raftmq.v1 import queue_pb2
 
 _log = structlog.get_logger(__name__)
 
-GENERATED, REPLIES = "amq.gen-", "amq.rabbitmq.reply-to"
+GENERATED = "amq.gen-"
+REPLIES = "amq.rabbitmq.reply-to"
 _GENERATED_NAME = re.compile(r"(?:amq\.gen-|amq\.rabbitmq\.reply-to\.)([0-9]{1,10})-[0-9a-f]{32}")
 _HIDDEN = 26
 """The number of trailing characters of a generated name that listings hide."""
@@ -382,7 +383,8 @@ class Queues:
 
     def follow_metadata(self) -> None:
         """Drop the queues and bindings that a change of the metadata has made obsolete."""
-        before, image = self._image, self._context.cluster.image
+        before = self._image
+        image = self._context.cluster.image
         self._image = image
         if image.virtual_hosts is not before.virtual_hosts:
             for queue in list(self.in_memory.values()):

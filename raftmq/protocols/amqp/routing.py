@@ -139,7 +139,8 @@ class Routes:
         """
         known_by = (self._context.cluster.image.version, self._directory.routes_version)
         if known_by != self._known_by or len(self._known) >= REMEMBERED_MAX:
-            self._known, self._known_by = {}, known_by
+            self._known = {}
+            self._known_by = known_by
         route = None if keys else self._known.get((vhost.prefix, envelope.route))
         route = route or self._route(vhost, envelope, keys)
         if route is not None and (route.targets or asyncio.get_running_loop().time() < self._fresh_until_s):
@@ -171,14 +172,17 @@ class Routes:
         return self._to([key for key in route.keys if key not in route.deleted_keys])
 
     def _route(self, vhost: VirtualHost, envelope: Envelope, further_keys: Sequence[str]) -> Route | None:
-        name, keys = vhost.broker_name(envelope.exchange), (envelope.key, *further_keys)
+        name = vhost.broker_name(envelope.exchange)
+        keys = (envelope.key, *further_keys)
         exchanges = self._context.cluster.image.exchanges
         if not name:
-            route, by_headers = self._to([vhost.broker_name(key) for key in keys]), False
+            route = self._to([vhost.broker_name(key) for key in keys])
+            by_headers = False
         elif name in exchanges:
             route, by_headers = self._through(exchanges, name, keys, envelope)
         elif envelope.exchange in BUILT_IN:  # it is created with its first binding
-            route, by_headers = Route(()), False
+            route = Route(())
+            by_headers = False
         else:
             return None
         if not by_headers and not further_keys:

@@ -24,7 +24,8 @@ from raftmq.protocols.amqp.wire.errors import AmqpError, Code
 from raftmq.protocols.client_context import ClientContext
 from raftmq.protocols.sasl import PLAIN, parse_plain
 
-AMQPLAIN, EXTERNAL = "AMQPLAIN", "EXTERNAL"
+AMQPLAIN = "AMQPLAIN"
+EXTERNAL = "EXTERNAL"
 CATCH_UP_MS = 500
 METHOD_S = 60.0
 """The time for one AMQP method, retries included. It is long because the only way to report a failure is to close the
@@ -87,7 +88,8 @@ class Session(ClientContext):
         caller: Caller = await self.calls.authenticator.identify(
             f"Basic {credential}", self.host, is_encrypted=self._accepts_passwords
         )
-        self.caller, self._password_version = caller, version
+        self.caller = caller
+        self._password_version = version
 
     @property
     def has_ended(self) -> bool:
@@ -112,7 +114,8 @@ class Session(ClientContext):
     @property
     def has_vhost_access(self) -> bool:
         """Whether the connection's virtual host exists, has not been recreated, and may be used by the user."""
-        authorizer, image = self.calls.authorizer, self._context.cluster.image
+        authorizer = self.calls.authorizer
+        image = self._context.cluster.image
         exists = (
             virtual_hosts.find(image, self.vhost.name) is not None
             and incarnations.of_virtual_host(image, self.vhost.prefix) == self._vhost_incarnation
@@ -194,7 +197,8 @@ def _credentials(mechanism: str, response: bytes) -> tuple[bytes, bytes]:
     if mechanism == PLAIN:
         return parse_plain(response)
     given = field_tables.table_of(response)
-    name, password = given.get("LOGIN"), given.get("PASSWORD")
+    name = given.get("LOGIN")
+    password = given.get("PASSWORD")
     if not isinstance(name, str) or not isinstance(password, str):
         raise Unauthenticated("an AMQPLAIN response must be a table with LOGIN and PASSWORD")
     return name.encode(), password.encode()

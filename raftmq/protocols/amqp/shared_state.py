@@ -100,7 +100,8 @@ class AmqpContext:
 
     def transaction_limit(self, size: int) -> int:
         """Return the memory for open transactions if `size` more bytes exceed it, and otherwise 0."""
-        budget, most = self.calls.budget, self.limits.produce_memory_bytes
+        budget = self.calls.budget
+        most = self.limits.produce_memory_bytes
         most = min(most, budget.allowed // 2) if budget.limit else most
         return most if budget.by_purpose[Purpose.TRANSACTIONS] > max(most // 2, most - size) else 0
 

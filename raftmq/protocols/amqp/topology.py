@@ -339,7 +339,8 @@ class Topology:
 
     async def declare_exchange(self, session: Session, wanted: Declaration) -> None:
         _require_named(wanted.name)
-        key, exchanges = session.vhost.broker_name(wanted.name), self._cluster.image.exchanges
+        key = session.vhost.broker_name(wanted.name)
+        exchanges = self._cluster.image.exchanges
         if wanted.name in BUILT_IN:
             declarations.expect_same(Declaration(wanted.name, type=BUILT_IN[wanted.name]), wanted, session.vhost)
             return

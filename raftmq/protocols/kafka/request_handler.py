@@ -136,7 +136,8 @@ def _api_versions(code: ErrorCode) -> Mapping[str, Any]:
 def _framed(
     api: Api, version: int, correlation: int, response: Mapping[str, Any], repeated: RepeatedFetch | None = None
 ) -> Encoded:
-    is_flexible, has_features = api.is_flexible(version), api.key is ApiKey.API_VERSIONS
+    is_flexible = api.is_flexible(version)
+    has_features = api.key is ApiKey.API_VERSIONS
     out = [b"", b"\0"] if is_flexible and not has_features else [b""]  # the header of ApiVersions is never flexible
     if repeated is None:
         api.response_writer(version)(response, out)

@@ -41,7 +41,8 @@ class SaslHandlers:
         if session.accepts_passwords and self._authenticator.accepts_tokens:  # A token is as secret as a password.
             mechanisms.append(OAUTHBEARER)
         is_known = request.mechanism in mechanisms
-        session.mechanism, session.login = request.mechanism if is_known else "", None
+        session.mechanism = request.mechanism if is_known else ""
+        session.login = None
         session.speaks_sasl = version == 0
         code = ErrorCode.NONE if is_known else ErrorCode.UNSUPPORTED_SASL_MECHANISM
         return {"error_code": code, "mechanisms": mechanisms}
@@ -69,11 +70,13 @@ class SaslHandlers:
             else:
                 response, login = await session.login(request.auth_bytes)
         except RaftmqError as error:
-            session.mechanism, session.login = "", None
+            session.mechanism = ""
+            session.login = None
             if error.retriable:
                 raise CloseConnection(f"the login cannot be checked now: {error.message}") from None
             return _error_response(error.message)
-        session.mechanism, session.login = "", None
+        session.mechanism = ""
+        session.login = None
         session.caller, session.authorization = login.caller, f"Bearer {login.token}"
         return {"auth_bytes": response, "session_lifetime_ms": self._authenticator.remaining_ms(login)}
 

@@ -31,7 +31,9 @@ RECEIVES_MAX = 1_000
 RECORD_OVERHEAD_BYTES = 1_024
 """The part of a topic's batch size limit that is reserved for the system attributes of a message."""
 POLICY_MAX = 8_192
-TAGS_MAX, TAG_KEY_MAX, TAG_VALUE_MAX = 50, 128, 256
+TAGS_MAX = 50
+TAG_KEY_MAX = 128
+TAG_VALUE_MAX = 256
 COUNTS = ("ApproximateNumberOfMessages", "ApproximateNumberOfMessagesNotVisible", "ApproximateNumberOfMessagesDelayed")
 OF_GROUP = ("VisibilityTimeout", "MessageRetentionPeriod", "RedrivePolicy")
 
@@ -202,7 +204,8 @@ def changed(
             settings = supported(replace(settings, delay_ms=_number(name, value) * 1000), cluster_version)
             label = label.model_copy(update={"delay_s": 0 if settings.delay_ms else _number(name, value)})
         elif name == "RedrivePolicy":
-            settings, label = _with_redrive(settings, value), label.model_copy(update={"suspended_receives": 0})
+            settings = _with_redrive(settings, value)
+            label = label.model_copy(update={"suspended_receives": 0})
         elif name in _IN_LABEL:
             label = label.model_copy(update={_IN_LABEL[name]: _number(name, value)})
         else:
@@ -281,7 +284,8 @@ def _check_policy(name: str, value: str) -> None:
         if not only_allows(policy):
             raise _bad(name, CANNOT_DENY)
         return
-    permission, sources = policy.get("redrivePermission"), policy.get("sourceQueueArns") or []
+    permission = policy.get("redrivePermission")
+    sources = policy.get("sourceQueueArns") or []
     is_listed = isinstance(sources, list) and all(map(name_in_arn, sources))
     if (
         permission not in ("allowAll", "denyAll", "byQueue")
@@ -295,10 +299,8 @@ def _with_redrive(settings: QueueSettings, value: str) -> QueueSettings:
     policy = json_object(value or "{}")
     if policy is None:
         raise invalid("RedrivePolicy", value, "Redrive policy is not a valid JSON map.")
-    target, count = (
-        name_in_arn(policy.get("deadLetterTargetArn")),
-        _whole(policy.get("maxReceiveCount"), 1, RECEIVES_MAX),
-    )
+    target = name_in_arn(policy.get("deadLetterTargetArn"))
+    count = _whole(policy.get("maxReceiveCount"), 1, RECEIVES_MAX)
     if policy and not (target and count):
         reason = f"It needs a queue's ARN as deadLetterTargetArn, and a maxReceiveCount of 1 to {RECEIVES_MAX}."
         raise invalid("RedrivePolicy", value, reason)

@@ -56,7 +56,8 @@ class RequestHandler:
 
     async def _handle(self, request: web.BaseRequest, connection: Connection) -> web.Response:
         client_address.set(connection.host)  # for the audit log
-        name, outcome = "", "OK"
+        name = ""
+        outcome = "OK"
         service = None if "X-Amz-Target" in request.headers else query_protocol.SQS  # None: the JSON protocol
         try:
             _reject_browsers(request)
@@ -89,7 +90,8 @@ class RequestHandler:
             sqs_error = _error_of(error)
             if service is query_protocol.SNS:
                 sqs_error = sns.to_sns_error(error if isinstance(error, RaftmqError) else sqs_error, name)
-            outcome, status = sqs_error.name, sqs_error.status
+            outcome = sqs_error.name
+            status = sqs_error.status
             response = (
                 _error_response(sqs_error)
                 if service is None

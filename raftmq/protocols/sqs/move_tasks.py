@@ -58,7 +58,8 @@ PAUSE_S = 1.0
 
 
 async def start_message_move_task(session: Session, params: Json) -> Json:
-    source, destination = await _named(session, params, "SourceArn"), ""
+    source = await _named(session, params, "SourceArn")
+    destination = ""
     per_s = request_parameters.number(params, "MaxNumberOfMessagesPerSecond", 1, RATE_MAX, 0)
     session.authorize(rpc_methods.RECEIVE, queue_pb2.ReceiveRequest(topic=source.name, group=GROUP))
     if not sources_of(session, source):
@@ -104,7 +105,8 @@ async def start_message_move_task(session: Session, params: Json) -> Json:
 
 
 async def list_message_move_tasks(session: Session, params: Json) -> Json:
-    source, results = await _named(session, params, "SourceArn"), []
+    source = await _named(session, params, "SourceArn")
+    results = []
     for move in source.label.moves[: request_parameters.number(params, "MaxResults", 1, TASKS_KEPT, 1)]:
         is_running = move.status == "RUNNING"
         optional = {
@@ -200,7 +202,9 @@ class Mover:
 
     async def run(self) -> None:
         """Start and stop move tasks as the cluster's metadata and partition leaders change, until cancelled."""
-        cluster, image, sources = self._context.cluster, MetadataImage(), set[str]()
+        cluster = self._context.cluster
+        image = MetadataImage()
+        sources = set[str]()
         async with asyncio.TaskGroup() as tasks:
             while True:
                 for old, new in differences(image.topics, cluster.image.topics):
@@ -283,7 +287,8 @@ class _Run:
 
     async def _move_some(self, session: Session, source: Queue, move: Move) -> bool:
         """Move one batch, and return whether it had any messages."""
-        loop, count = asyncio.get_running_loop(), min(AT_ONCE, move.per_s or AT_ONCE)
+        loop = asyncio.get_running_loop()
+        count = min(AT_ONCE, move.per_s or AT_ONCE)
         began = loop.time()
         request = queue_pb2.ReceiveRequest(
             topic=source.name,
@@ -334,9 +339,11 @@ class _Run:
                 "Set its ARN as DestinationArn to move them anyway.",
             )
         origin = record_mapping.origin_of(self._context.cluster.cluster_id, source.topic.topic_id)
-        copies, ids = [], []
+        copies = []
+        ids = []
         for message in messages:
-            record, place = message.record, (message.partition, message.offset)
+            record = message.record
+            place = (message.partition, message.offset)
             system = record_mapping.system_headers(record, session.seals, message.append_time_ms)
             is_restored = session.is_restored(message.append_time_ms)
             message_id = record_mapping.message_id(record, system, origin, *place, is_restored=is_restored)

@@ -48,7 +48,8 @@ async def create_queue(session: Session, params: Json) -> Json:
 
     Programs call this at every start, so an existing queue needs only the permission to describe it.
     """
-    name, given = request_parameters.text(params, "QueueName"), request_parameters.text_mapping(params, "Attributes")
+    name = request_parameters.text(params, "QueueName")
+    given = request_parameters.text_mapping(params, "Attributes")
     tags = request_parameters.text_mapping(params, "tags")
     is_seen = session.sees(Resource.TOPIC, name)
     await session.catch_up()
@@ -135,7 +136,8 @@ async def _adopt(session: Session, topic: TopicRecord, given: Mapping[str, str],
             "A queue or topic with this name already exists, and is set to be deleted with its messages when unused. "
             "Choose another name.",
         )
-    window_ms, ids = topic.settings.message_id_window_ms, topic.settings.message_id_window_count
+    window_ms = topic.settings.message_id_window_ms
+    ids = topic.settings.message_id_window_count
     if settings.ordered_by_key and (window_ms, ids) != (DEDUPLICATION_MS, DEDUPLICATION_IDS):
         # The window is not changed implicitly, because the topic's other producers may rely on it.
         raise SqsError(
@@ -244,7 +246,8 @@ def sources_of(session: Session, queue: Queue) -> list[str]:
 
 def _all(session: Session) -> list[tuple[str, QueueSettings]]:
     """Return the queues that the caller may describe."""
-    image, sees = session.context.cluster.image, session.calls.sees(session.caller)
+    image = session.context.cluster.image
+    sees = session.calls.sees(session.caller)
     settings = {group.topic_id: group.own_settings for group in image.queue_groups.values() if group.name == GROUP}
     return [
         (name, settings[topic.topic_id])
@@ -258,10 +261,8 @@ def _page(session: Session, params: Json, names: Iterable[str], field: str) -> J
 
     The token is the last name of the previous page, and as in SQS it is returned only with MaxResults.
     """
-    size, token = (
-        request_parameters.number(params, "MaxResults", 1, PAGE_MAX, None),
-        request_parameters.text(params, "NextToken"),
-    )
+    size = request_parameters.number(params, "MaxResults", 1, PAGE_MAX, None)
+    token = request_parameters.text(params, "NextToken")
     try:
         after = base64.b64decode(token, validate=True).decode()
     except ValueError:
@@ -296,7 +297,8 @@ def _not_visible(counts: Iterable[queue_pb2.QueueCounts], queue: Queue) -> int:
 
 
 async def get_queue_attributes(session: Session, params: Json) -> Json:
-    queue, wanted = await session.queue(params, fresh=True), set(request_parameters.texts(params, "AttributeNames"))
+    queue = await session.queue(params, fresh=True)
+    wanted = set(request_parameters.texts(params, "AttributeNames"))
     if unknown := wanted - attributes.NAMES:
         raise attributes.unknown(min(unknown))
     found = attributes.describe(queue.settings, queue.label, session.arn)
@@ -321,7 +323,8 @@ async def set_queue_attributes(session: Session, params: Json) -> Json:
 
     Everything is validated first.
     """
-    queue, given = await session.queue(params, fresh=True), request_parameters.text_mapping(params, "Attributes")
+    queue = await session.queue(params, fresh=True)
+    given = request_parameters.text_mapping(params, "Attributes")
     if not given:
         raise missing("Attributes")
     session.authorize(rpc_methods.ALTER_TOPIC, admin_pb2.AlterTopicRequest(name=queue.name))
@@ -373,7 +376,8 @@ async def list_queue_tags(session: Session, params: Json) -> Json:
 
 
 async def tag_queue(session: Session, params: Json) -> Json:
-    queue, tags = await session.queue(params, fresh=True), request_parameters.text_mapping(params, "Tags")
+    queue = await session.queue(params, fresh=True)
+    tags = request_parameters.text_mapping(params, "Tags")
     if not tags:
         raise missing("Tags")
     await session.relabel(queue, lambda label: attributes.with_tags(label, label.tags | tags, queue.name))
@@ -381,7 +385,8 @@ async def tag_queue(session: Session, params: Json) -> Json:
 
 
 async def untag_queue(session: Session, params: Json) -> Json:
-    queue, keys = await session.queue(params, fresh=True), set(request_parameters.texts(params, "TagKeys"))
+    queue = await session.queue(params, fresh=True)
+    keys = set(request_parameters.texts(params, "TagKeys"))
     if not keys:
         raise attributes.bad_tag_keys()
 

@@ -114,7 +114,8 @@ async def _receive(
 ) -> queue_pb2.ReceiveResponse:
     """Receive messages. After a leader change, continue for the rest of the wait time."""
     loop = asyncio.get_running_loop()
-    began, wait_ms = loop.time(), wait_s * 1000
+    began = loop.time()
+    wait_ms = wait_s * 1000
     while True:
         request.max_wait.FromMilliseconds(wait_ms)
         try:
@@ -153,7 +154,8 @@ class MessageFormatter:
         record = message.record
         headers = record_mapping.system_headers(record, self._seals, message.append_time_ms)
         body, attributes = record_mapping.body_in(record)
-        place, is_restored = (message.partition, message.offset), self._session.is_restored(message.append_time_ms)
+        place = (message.partition, message.offset)
+        is_restored = self._session.is_restored(message.append_time_ms)
         result: Json = {
             "MessageId": record_mapping.message_id(record, headers, self._origin, *place, is_restored=is_restored),
             "ReceiptHandle": b2a_base64(self._group + message.token, newline=False).decode(),
@@ -239,10 +241,8 @@ async def _delete(session: Session, queue: Queue, entries: Sequence[Json], *, is
     if not good:
         return outcomes
     request = queue_pb2.AckRequest(topic=queue.name, group=GROUP, tokens=good.values())
-    failures, positions = (
-        _failures(await session.call(rpc_methods.ACK, request, group=only_group(queue), retry=True)),
-        list(good),
-    )
+    failures = _failures(await session.call(rpc_methods.ACK, request, group=only_group(queue), retry=True))
+    positions = list(good)
     session.context.messages["deleted"] += len(good) - len(failures)
     for number, error in failures.items():
         position = positions[number]

@@ -42,7 +42,9 @@ ID, ORIGIN = SQS_ID, "sqs:origin"
 """A record carries its MessageId, or the identity of the topic from which the id is derived. See ``message_id``."""
 TYPES = "sqs:types"
 """This header holds JSON with the DataType of each attribute that is not a plain string in a single header."""
-SENDER, DEDUPLICATION_ID, TRACE = "sqs:sender", "sqs:deduplication-id", "sqs:trace"
+SENDER = "sqs:sender"
+DEDUPLICATION_ID = "sqs:deduplication-id"
+TRACE = "sqs:trace"
 SOURCE = DEAD_LETTER_PREFIX + "topic"
 ENCODING = "raftmq-body-encoding"
 """This attribute marks a body that is base64-encoded, because the record's value is not text that SQS can carry."""
@@ -109,7 +111,8 @@ def trace_of(params: Json) -> Attributes:
 
 
 def _attribute(name: str, given: Json) -> tuple[str, bytes]:
-    kind, about = request_parameters.text(given, "DataType"), f"The message attribute '{shown(name)}'"
+    kind = request_parameters.text(given, "DataType")
+    about = f"The message attribute '{shown(name)}'"
     if not _TYPE.fullmatch(kind):
         raise _bad(
             f"{about} has an invalid message attribute type, the set of supported type prefixes is Binary, Number, and "

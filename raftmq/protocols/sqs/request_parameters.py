@@ -128,7 +128,8 @@ def entries(params: Json, operation: str) -> list[Json]:
 
 def results(batch: Sequence[Json], outcomes: Sequence[Json | SqsError]) -> Json:
     """Build the result of a batch request from the outcome of each entry."""
-    successful, failed = [], []
+    successful = []
+    failed = []
     for entry, outcome in zip(batch, outcomes, strict=True):
         if isinstance(outcome, SqsError):
             fault = outcome.is_senders_fault

@@ -55,7 +55,8 @@ async def send_message_batch(session: Session, params: Json) -> Json:
     queue = await session.queue(params)
     entries = request_parameters.entries(params, "SendMessageBatch")
     outcomes: list[Json | SqsError] = []
-    messages, size = [], 0
+    messages = []
+    size = 0
     for entry in entries:
         if queue.is_fifo:
             _require_fifo_fields(queue, entry)  # as in SQS, this fails the whole batch
@@ -120,15 +121,14 @@ def outgoing(
         record.headers.add(name=record_mapping.SENDER, value=session.caller.name.encode())
     if group := _token(params, "MessageGroupId"):
         record.key = group.encode()
-    delay_s, deduplication_id = (
-        request_parameters.number(params, "DelaySeconds", 0, DELAY_S_MAX, None),
-        _token(params, "MessageDeduplicationId"),
-    )
+    delay_s = request_parameters.number(params, "DelaySeconds", 0, DELAY_S_MAX, None)
+    deduplication_id = _token(params, "MessageDeduplicationId")
     if queue.is_fifo:
         if delay_s:
             raise invalid("DelaySeconds", delay_s, _NOT_FOR_THIS_TYPE)
         _require_fifo_fields(queue, params)
-        delay_s, deduplication_id = None, deduplication_id or sha256(body).hexdigest()
+        delay_s = None
+        deduplication_id = deduplication_id or sha256(body).hexdigest()
         record.headers.add(name=record_mapping.DEDUPLICATION_ID, value=deduplication_id.encode())
         record.headers.add(
             name=record_mapping.ORIGIN,

@@ -86,7 +86,8 @@ class Gateway:
 
     async def respond(self, request: web.Request) -> web.Response:
         name = f"{request.match_info['service']}.{request.match_info['method']}"
-        calls, full = self.calls(), f"/raftmq.v1.{name.replace('.', '/')}"
+        calls = self.calls()
+        full = f"/raftmq.v1.{name.replace('.', '/')}"
         entry = calls.methods.get(full)
         if entry is None:
             kind = "is a streaming method: use gRPC" if full in calls.streams else "does not exist"
@@ -139,7 +140,8 @@ class Gateway:
         """
         if request.method == "POST" and request.content_type != JSON:
             raise InvalidArgument(f"must be {JSON}", field="Content-Type")
-        origin, site = urlsplit(request.headers.get("Origin", "")), request.headers.get("Sec-Fetch-Site", "none")
+        origin = urlsplit(request.headers.get("Origin", ""))
+        site = request.headers.get("Sec-Fetch-Site", "none")
         if site not in ("same-origin", "none"):
             raise PermissionDenied("cross-site requests are not allowed")
         if site == "same-origin" and origin.scheme == "https":

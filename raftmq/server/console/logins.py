@@ -47,9 +47,11 @@ class Logins:
         """
         name = self._cookie(request)
         try:
-            caller, is_over = await caller_of(request, self._observed), False
+            caller = await caller_of(request, self._observed)
+            is_over = False
         except Unauthenticated:
-            caller, is_over = by_connection(request), True
+            caller = by_connection(request)
+            is_over = True
         needs_login = self._observed.config.cluster.permissions is not None
         is_known = caller.kind is CallerKind.USER
         cluster = self._observed.config.cluster.cluster
@@ -167,8 +169,10 @@ class Logins:
 
     async def logout(self, request: web.Request) -> web.Response:
         """Delete the session cookie, and revoke the session in the cluster, since it may have been copied."""
-        name, calls = self._cookie(request), self._gateway.calls()
-        token, response = request.cookies.get(name, ""), web.json_response({}, headers=NO_STORE)
+        name = self._cookie(request)
+        calls = self._gateway.calls()
+        token = request.cookies.get(name, "")
+        response = web.json_response({}, headers=NO_STORE)
         try:
             caller = Caller.user(calls.authenticator.session(token).name)
             await self._gateway.client(request, caller).call(
@@ -227,7 +231,8 @@ async def _strings(request: web.Request, *names: str) -> list[str]:
 async def _credentials(request: web.Request) -> tuple[str, str]:
     try:
         fields = json.loads(await read_body(request, LOGIN_BYTES_MAX))
-        user, password = fields["user"], fields["password"]
+        user = fields["user"]
+        password = fields["password"]
     except (ValueError, KeyError, TypeError, RecursionError):
         raise InvalidArgument("a login request must be a JSON object with a user and a password") from None
     if not isinstance(user, str) or not isinstance(password, str) or ":" in user:

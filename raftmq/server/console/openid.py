@@ -160,7 +160,8 @@ class Provider:
         Raises Unauthenticated if the redirect belongs to another login, or if the provider does not vouch for a user.
         """
         id_token, access_token = await self._exchange_code(attempt, query)
-        claims, warning = await verify(id_token, self._entry, self.client.client_id, attempt.nonce), ""
+        claims = await verify(id_token, self._entry, self.client.client_id, attempt.nonce)
+        warning = ""
         needs_name = lacks_name(claims, self._entry)
         if needs_name or lacks_groups(claims, self._entry):
             try:
@@ -202,7 +203,8 @@ class Provider:
             "redirect_uri": attempt.redirect_url,
             "code_verifier": attempt.code_verifier,
         }
-        headers, secret = {}, await self._client_secret()
+        headers = {}
+        secret = await self._client_secret()
         if secret and not discovery.wants_secret_in_body:  # RFC 6749, section 2.3.1
             credential = f"{quote_plus(self.client.client_id)}:{quote_plus(secret)}".encode()
             headers["Authorization"] = f"Basic {base64.b64encode(credential).decode()}"
@@ -254,7 +256,8 @@ class Provider:
 
     async def _request(self, method: str, url: str | URL, **options: Any) -> tuple[int, dict[str, Any]]:
         """Return the status and the JSON object of a response. Any other body gives an empty object."""
-        body, timeout = bytearray(), aiohttp.ClientTimeout(FETCH_TIMEOUT_S)
+        body = bytearray()
+        timeout = aiohttp.ClientTimeout(FETCH_TIMEOUT_S)
         try:
             with self._limited():
                 self._trust = self._trust or await asyncio.to_thread(ssl.create_default_context)

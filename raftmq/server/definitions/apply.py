@@ -61,7 +61,8 @@ async def apply_resources(
     Raises RaftmqError if the cluster's resources cannot be listed.
     """
     inventory = await _inventory(call, resources)
-    results, new_topics = [], set[object]()
+    results = []
+    new_topics = set[object]()
     missing_policies: dict[object, Result] = {}
     for resource in resources:
         result = _compare(resource, inventory)

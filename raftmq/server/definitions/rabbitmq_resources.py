@@ -56,7 +56,8 @@ def load_any_format(file: Path, administrators: Collection[str], on_skipped: Cal
     try:
         definitions = export_schema.validated(document)
         vhosts = {name: VirtualHost(name) for name in definitions.vhost_names or ["/"]}
-        plans, access = plans_of(definitions, vhosts), access_plan_of(definitions, vhosts, all_users=True)
+        plans = plans_of(definitions, vhosts)
+        access = access_plan_of(definitions, vhosts, all_users=True)
         resources = [resource for plan in plans for resource in _topology(plan)]
     except ValueError as error:
         raise ConfigError(str(file), [str(error)]) from None
@@ -79,7 +80,8 @@ def _topology(plan: Plan) -> Iterator[Resource]:
             request = admin_pb2.SetPolicyRequest(policy=admin_pb2.Policy(**asdict(validated(policy))), only_new=True)
         except InvalidArgument as error:
             raise ValueError(f"policy {policy.name}: {error}") from None
-        identity, settings = ("policy", vhost, policy.name, policy.is_operator), policy_settings(request.policy)
+        identity = ("policy", vhost, policy.name, policy.is_operator)
+        settings = policy_settings(request.policy)
         conflict = partial(_policy_conflict, plan, policy)
         yield Resource(
             f"policy {policy.name} in {vhost}", identity, rpc_methods.SET_POLICY, fixed(request), settings, conflict
@@ -136,7 +138,8 @@ def _access(plan: AccessPlan) -> Iterator[Resource]:
     never apply without the deny rules.
     """
     for name, user in plan.users.items():
-        rules, conflict = user.rules.values(), None
+        rules = user.rules.values()
+        conflict = None
         planned = [one for rule in rules for one in acl_identities(rule)]
         if user.make_verifiers is not None:
             conflict = None if user.is_administrator else partial(_user_conflict, name, frozenset(planned))

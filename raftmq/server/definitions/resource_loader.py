@@ -58,7 +58,9 @@ class Resource:
 
 def load_resources(file: Path) -> list[Resource]:
     """Read a definitions file and the passwords that it names. Raises ConfigError with all problems found."""
-    definitions, resources, problems = read_definitions(file), list[Resource](), list[str]()
+    definitions = read_definitions(file)
+    resources = list[Resource]()
+    problems = list[str]()
 
     def add(path: str, found: Iterable[Resource]) -> None:
         try:
@@ -68,7 +70,8 @@ def load_resources(file: Path) -> list[Resource]:
         except (ValueError, AmqpError) as error:
             problems.append(f"{path}: {error}")
 
-    topics, exchanges = definitions.topics, definitions.exchanges
+    topics = definitions.topics
+    exchanges = definitions.exchanges
     dead_letter_topics = {
         name: [target for group in topic.queue_groups.values() if (target := group.get("dead_letter_topic"))]
         for name, topic in topics.items()

@@ -33,7 +33,8 @@ async def apply_at_start(node_core: NodeCore, counts: CallCounts, resources: Seq
     """
     context = ClientContext(node_core.dispatcher, counts, caller=NODE)
     context.has_quota = False
-    controller, pause_s = node_core.controller, PAUSE_FIRST_S
+    controller = node_core.controller
+    pause_s = PAUSE_FIRST_S
     while True:
         while not (controller.is_current() and await controller.catch_up(CATCH_UP_MS)):  # noqa: ASYNC110  no event
             await asyncio.sleep(PAUSE_FIRST_S)

@@ -25,7 +25,8 @@ class ApiError(Exception):
 
     def __init__(self, status: int, /, **body: object) -> None:
         super().__init__(status, body)
-        self.status, self.body = status, body
+        self.status = status
+        self.body = body
 
 
 @frozen

@@ -53,7 +53,8 @@ async def quorum_critical(view: ClusterView) -> Row:
     """Check that the metadata and every replicated partition would keep an in-sync majority if this host stopped, with
     all its processes. As in RabbitMQ, a cluster of one host passes.
     """
-    image, replicas = view.image, view.core.replicas
+    image = view.image
+    replicas = view.core.replicas
     host = host_of(image, view.parts.config.node_id)
     stopping = {node for node in image.nodes if host_of(image, node) == host}
     staying = {number for number, node in image.nodes.items() if not node.fenced} - stopping
@@ -99,7 +100,8 @@ async def port_listener(view: ClusterView, text: str) -> Row:
     if not (text.isdecimal() and len(text) <= len("65535")):
         raise InvalidArgument("the port must be a number")
     await readiness(view)
-    port, ports = int(text), sorted({listener["port"] for listener in listeners(view)})
+    port = int(text)
+    ports = sorted({listener["port"] for listener in listeners(view)})
     return _check(port in ports, "this node has no such listener", missing=port, ports=ports) | {"port": port}
 
 

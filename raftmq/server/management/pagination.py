@@ -14,7 +14,8 @@ from raftmq.errors import InvalidArgument
 from raftmq.node.scheduling.scheduler import paced
 from raftmq.server.management.cluster_view import ApiError, Row
 
-PAGE_SIZE, PAGE_SIZE_MAX = 100, 500
+PAGE_SIZE = 100
+PAGE_SIZE_MAX = 500
 COLUMNS_MAX = 100
 _ROWS_AT_ONCE = 500
 _MISSING: Any = object()
@@ -33,7 +34,8 @@ async def listed(rows: list[Row], query: Mapping[str, str]) -> list[Row] | Row:
         rows = rows[::-1]
     if "page" not in query:
         return [with_columns(row, query) async for row in paced(rows)]
-    page, size = _number(query, "page", 1, 2**31), _number(query, "page_size", PAGE_SIZE, PAGE_SIZE_MAX)
+    page = _number(query, "page", 1, 2**31)
+    size = _number(query, "page_size", PAGE_SIZE, PAGE_SIZE_MAX)
     found = await _filtered(rows, query.get("name", ""), is_regex=query.get("use_regex") == "true")
     page_count = -(-len(found) // size)
     if page > max(1, page_count):

@@ -113,7 +113,8 @@ def _counts(ready: int, unacknowledged: int, consumers: int) -> Row:
 
 
 def _declared_row(view: ClusterView, topic: TopicRecord) -> Row:
-    declared, policy = declared_of(topic).original, topic.policy
+    declared = declared_of(topic).original
+    policy = topic.policy
     leader = view.core.replicas.leader_of(topic.partitions[0].group)
     return {
         "name": declared.name,

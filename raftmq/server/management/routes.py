@@ -184,7 +184,8 @@ class ManagementApi:
         try:
             code, body = 200, await self._result(request)
         except ApiError as error:
-            code, body = error.status, error.body
+            code = error.status
+            body = error.body
         except RaftmqError as error:
             code = STATUS.get(error.code, 500)
             body = {"error": _ERRORS.get(code, error.reason.lower()), "reason": str(error)}
@@ -227,7 +228,8 @@ class ManagementApi:
 
         The call that lists the caller's virtual hosts also rejects a caller who has not logged in.
         """
-        parts, core = self._parts, self._parts.node_core
+        parts = self._parts
+        core = self._parts.node_core
         if core is None or not parts.is_serving:
             raise NotReady("this node is still starting: try again in a moment")
         client = ClientContext(core.dispatcher, parts.counts, request.remote or "", await caller_of(request, parts))

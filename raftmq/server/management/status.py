@@ -22,7 +22,8 @@ async def overview(view: ClusterView) -> Row:
     """Return the response of /api/overview, with the totals of the objects that the caller may see. Connections and
     listeners appear only if the caller may describe the cluster.
     """
-    queues, config = await queue_rows(view), view.parts.config
+    queues = await queue_rows(view)
+    config = view.parts.config
     totals = {"queues": len(queues), "exchanges": len(await exchange_rows(view))}
     totals["consumers"] = sum(queue.get("consumers", 0) for queue in queues)
     request = connections_pb2.ListConnectionsRequest(protocol="amqp", limit=1)

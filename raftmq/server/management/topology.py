@@ -69,14 +69,16 @@ def _exchange_row(vhost: str, declared: Declaration) -> Row:
 
 async def binding_rows(view: ClusterView) -> list[Row]:
     """Return the bindings whose source and destination the caller may see, first those of the default exchange."""
-    image, rows = view.image, list[Row]()
+    image = view.image
+    rows = list[Row]()
     async for topic in paced(await _amqp_queues(view)):
         name = declared_of(topic).name
         rows.append(_binding_row(view.vhosts[prefix_of(topic.name)].name, "", name, Binding(name, routing_key=name)))
     async for key, exchange in paced(sorted(image.exchanges.items())):
         if not _is_visible(view, Resource.EXCHANGE, key):
             continue
-        vhost, source = view.vhosts[prefix_of(key)].name, exchange_of(exchange).name
+        vhost = view.vhosts[prefix_of(key)].name
+        source = exchange_of(exchange).name
         async for binding in paced(exchange.bindings):
             if binding.label.startswith(SNS):
                 continue  # RabbitMQ's format cannot express its filter
@@ -102,7 +104,8 @@ def _binding_row(vhost: str, source: str, destination: str, binding: Binding) ->
 
 def _as_bound(binding: Binding) -> tuple[str, Row]:
     """Convert a stored binding back to its AMQP routing key and arguments (see ``declarations.binding_of``)."""
-    key, arguments = binding.routing_key, Row()
+    key = binding.routing_key
+    arguments = Row()
     with suppress(ValueError, TypeError, AttributeError, RecursionError):  # users can write any label
         label = json.loads(binding.label or "{}")
         key, arguments = str(label.get("key", key)), {**label.get("arguments", {})}

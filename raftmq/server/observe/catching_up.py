@@ -36,7 +36,9 @@ class CatchUp:
         """Return the number of this host's replicas that are not in sync, or 0 if another node is the unready one.
         `controllers` are the voters of the metadata group.
         """
-        host, count, lagging = host_of(image, me), 0, set[NodeId]()
+        host = host_of(image, me)
+        count = 0
+        lagging = set[NodeId]()
         down = {node for node in image.nodes if silence_s(node) >= DOWN_AFTER_S}
         for group, nodes in _replicas(image, controllers):
             in_sync = notice.in_sync if (notice := notices.get(group)) else ()

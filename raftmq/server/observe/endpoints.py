@@ -95,7 +95,8 @@ class Pages:
         With ACLs enabled, a client needs ``cluster describe``. An administrator's certificate or the node's own is
         enough, even while the node starts.
         """
-        permissions, caller = self._observed.config.cluster.permissions, by_connection(request)
+        permissions = self._observed.config.cluster.permissions
+        caller = by_connection(request)
         if permissions is None:
             if caller is not ANONYMOUS or not request.secure:
                 return None

@@ -22,7 +22,8 @@ _number: Callable[[float], str] = floatToGoString
 def render(readings: Readings) -> bytes:
     """Return the text of all metrics that have a value."""
     # Most label values and numbers occur many times. The caches last for one scrape.
-    escape, number = lru_cache(None, typed=True)(_escape), lru_cache(None)(_number)
+    escape = lru_cache(None, typed=True)(_escape)
+    number = lru_cache(None)(_number)
     lines: list[str] = []
     for metric, series in readings:
         help_text = metric.help.replace("\\", r"\\").replace("\n", r"\n")

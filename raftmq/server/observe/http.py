@@ -150,7 +150,8 @@ class Connection(web.RequestHandler):
     def begin(self, request: web.Request) -> None:
         """Note that the headers of a request have arrived."""
         self._cancel_request_timeout()
-        self._body, self._head_bytes = request.content, 0
+        self._body = request.content
+        self._head_bytes = 0
 
     def _cancel_request_timeout(self) -> None:
         if self._first_request is not None:

@@ -135,7 +135,8 @@ class LogSink:
 
     def _note(self) -> bytes:
         """Return a log line that reports how many lines were dropped. It is written in place of the missing lines."""
-        dropped, self._untold = self._untold, 0
+        dropped = self._untold
+        self._untold = 0
         event = "log lines were dropped: nobody took them"
         return f"timestamp={_now()!r} level='warning' event={event!r} lines={dropped}\n".encode()
 
@@ -184,7 +185,8 @@ class _Stderr(io.TextIOBase):
 
     def flush(self) -> None:
         with self._lock:
-            rest, self._rest = self._rest, ""
+            rest = self._rest
+            self._rest = ""
         if rest:
             self._queue_line(rest)
 
@@ -213,7 +215,8 @@ def logging_to(descriptor: int, node: NodeId, partition_of: PartitionOf = lambda
     """
     sink = LogSink(descriptor)
     level = logging.INFO if os.environ.get("RAFTMQ_DEBUG", "") in ("", "0") else logging.DEBUG
-    before, handler = (sys.stderr, structlog.get_config()), _Handler(logging.WARNING)
+    before = (sys.stderr, structlog.get_config())
+    handler = _Handler(logging.WARNING)
     sys.stderr = _Stderr(sink, descriptor, node)
     logging.getLogger().addHandler(handler)
     structlog.configure(

@@ -51,7 +51,8 @@ def collect(observed: NodeParts) -> Readings:
         scrubber = observed.node_core.scrubber
         readings.put(metrics.STORAGE_VERIFIED, scrubber.verified_bytes)
         readings.put(metrics.STORAGE_VERIFY_PASSES, scrubber.passes)
-        damage, repair = observed.node_core.replicas.damage, observed.node_core.repairer.files
+        damage = observed.node_core.replicas.damage
+        repair = observed.node_core.repairer.files
         readings.put(metrics.STORAGE_DAMAGED, len(damage.replicas()))
         readings.put(metrics.STORAGE_LOST, sum(len(file.offsets) for file in damage.files if file.is_lost))
         from_parity = 0 if observed.parity is None else observed.parity.repairs
@@ -96,7 +97,8 @@ def _node(readings: Readings, observed: NodeParts) -> None:
         readings.put(metrics.NODE_CERTIFICATE_UNUSABLE, bool(watch.problems()))
         for user, until_s in watch.clients().items():
             readings.put(metrics.CLIENT_CERTIFICATE_EXPIRES, until_s, user)
-    identity, formation = observed.identity, observed.formation
+    identity = observed.identity
+    formation = observed.formation
     if identity is not None:
         readings.put(
             metrics.NODE_INFO,
@@ -165,7 +167,8 @@ def _load(readings: Readings, node_core: NodeCore) -> None:
 
 
 def _records(readings: Readings, node_core: NodeCore, memory_limit: int) -> None:
-    traffic, image = node_core.local_partitions.traffic, node_core.controller.image
+    traffic = node_core.local_partitions.traffic
+    image = node_core.controller.image
     produced = (metrics.PRODUCED_BATCHES, metrics.PRODUCED_RECORDS, metrics.PRODUCED_BYTES)
     fetched = (metrics.FETCHED_BATCHES, metrics.FETCHED_RECORDS, metrics.FETCHED_BYTES)
     for flows, names in ((traffic.produced, produced), (traffic.fetched, fetched)):
@@ -226,7 +229,8 @@ def _replicas(readings: Readings, node_core: NodeCore, counters: MonotonicCounte
 
 
 def _snapshots(readings: Readings, node_core: NodeCore) -> None:
-    sent, received = node_core.snapshots.stats, node_core.received.stats
+    sent = node_core.snapshots.stats
+    received = node_core.received.stats
     for stats, steps, size, seconds in (
         (sent, metrics.SNAPSHOTS_SENT, metrics.SNAPSHOTS_SENT_BYTES, metrics.SNAPSHOTS_SENDING),
         (received, metrics.SNAPSHOTS_INSTALLED, metrics.SNAPSHOTS_RECEIVED_BYTES, metrics.SNAPSHOTS_INSTALLING),
@@ -271,7 +275,8 @@ def _place(group: GroupId, image: MetadataImage) -> tuple[str, int, int] | None:
 
 
 def _partition(readings: Readings, replica: Replica, leadership: Leadership, topic: str, partition: int) -> None:
-    node, machine = replica.node, replica.machine
+    node = replica.node
+    machine = replica.machine
     readings.put(metrics.PARTITION_REPLICAS, len(replica.voters()), topic, partition)
     readings.put(metrics.PARTITION_IN_SYNC, len(leadership.announced or ()), topic, partition)
     readings.put(metrics.PARTITION_COMMIT_LAG, node.last_index - node.commit_index, topic, partition)
@@ -290,7 +295,8 @@ def _partition(readings: Readings, replica: Replica, leadership: Leadership, top
 
 
 def _cluster(readings: Readings, node_core: NodeCore) -> None:
-    image, leader = node_core.controller.image, node_core.controller.controller()
+    image = node_core.controller.image
+    leader = node_core.controller.controller()
     readings.put(metrics.CONTROLLER_KNOWN, leader is not None)
     readings.put(metrics.CONTROLLER_LEADER, node_core.replicas.leads(CONTROLLER_GROUP))
     readings.put(metrics.METADATA_INDEX, image.version)

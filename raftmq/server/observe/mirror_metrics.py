@@ -11,7 +11,8 @@ from raftmq.server.observe.metrics import Readings
 
 
 def collect(readings: Readings, node_core: NodeCore) -> None:
-    clock, led = node_core.queues.clock, node_core.replicas.led
+    clock = node_core.queues.clock
+    led = node_core.replicas.led
     differences: set[tuple[str, str, str]] = set()
     for topic in node_core.controller.image.topics.values():
         if not topic.mirror_source:

@@ -77,7 +77,8 @@ class Outcomes:
 
         `places` has the queue groups that still exist.
         """
-        self._last, self._now = self._now, {}
+        self._last = self._now
+        self._now = {}
         self._sums = {name: sums for name, sums in self._sums.items() if name in places}
         return self._sums
 

@@ -54,13 +54,16 @@ def collect(readings: Readings, node_core: NodeCore, outcomes: Outcomes) -> None
     This must run on the event loop, between applying two log entries, so that a queue's numbers are consistent. It
     costs microseconds for each queue of a replica, however many records the queue has.
     """
-    image, held = node_core.controller.image, 0
-    sums, violations = dict[Place, Levels](), dict[Place, int]()
+    image = node_core.controller.image
+    held = 0
+    sums = dict[Place, Levels]()
+    violations = dict[Place, int]()
     for group_id, replica in node_core.replicas.groups.items():
         machine = replica.machine
         if not isinstance(machine, PartitionMachine) or not machine.queues or not (place := image.groups.get(group_id)):
             continue
-        topic, is_led = place[0], replica.is_leader
+        topic = place[0]
+        is_led = replica.is_leader
         held += machine.queues.held.bytes if is_led else 0
         counted = {}
         for queue_id, group in machine.queues.groups.items():
@@ -98,7 +101,8 @@ def levels_of(group: QueueGroup, unseen: int, log_tick: int) -> Levels:
     """Read the gauges of a work queue (queue group). `unseen` is the number of messages that it has not yet read from
     the log, and `log_tick` is the current time according to the log's timestamps.
     """
-    hidden, until = group.counters[QueueCounter.HIDDEN], group.breaker_until
+    hidden = group.counters[QueueCounter.HIDDEN]
+    until = group.breaker_until
     return Levels(
         ready=group.ready,
         waiting=len(group.waiting),

@@ -12,7 +12,8 @@ RANGES_SHOWN = 5
 
 
 def collect(readings: Readings, node_core: NodeCore) -> None:
-    tiering, led = node_core.tiering, node_core.replicas.led
+    tiering = node_core.tiering
+    led = node_core.replicas.led
     if tiering is None:
         return
     for topic in node_core.controller.image.topics.values():

@@ -31,7 +31,8 @@ from raftmq.testing import seaweedfs
 from raftmq.testing.clients.producer import Abort
 from raftmq.testing.cluster_launcher import PORTS, Processes, addresses, configuration, free_ports, started
 
-TOPIC, QUEUE_GROUP = "payments", "booking"
+TOPIC = "payments"
+QUEUE_GROUP = "booking"
 PARTITIONS = 3
 RECORDS_PER_TRANSACTION = 6
 INTERVAL_S = 3
@@ -73,7 +74,8 @@ class History:
 
     def violations(self) -> list[str]:
         """Return a sentence for each property that does not hold."""
-        restored, values = self.transactions, set(self.restored)
+        restored = self.transactions
+        values = set(self.restored)
         found = {
             "transactions are partial": sum(size < RECORDS_PER_TRANSACTION for size in restored.values()),
             "aborted transactions were restored": len(self.aborted & restored.keys()),

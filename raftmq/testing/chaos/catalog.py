@@ -9,7 +9,9 @@ from raftmq.testing.chaos.experiment import Experiment
 FIRST = ("kill-leader", "isolate-leader", "power-cut", "queue-kill-leader", "full-load-kill-leader")
 """Five short experiments that together cover processes, the network, disks, queues and full load."""
 
-_APPLICATION, _FULL_LOAD, _ALL = "Your application", "Full load", "Everything together"
+_APPLICATION = "Your application"
+_FULL_LOAD = "Full load"
+_ALL = "Everything together"
 _BY_FAULT = {
     "Killed, paused and starved nodes": "kill pause rolling-restart upgrade starve",
     "Network": "cut packets disturb messages",

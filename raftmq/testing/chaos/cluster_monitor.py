@@ -110,7 +110,8 @@ class Observer:
     async def write_metadata(self, node: NodeId, *, is_last: bool = False) -> int:
         """Record a node's cluster metadata and return its version, or 0 if the node does not respond or has
         restarted."""
-        pid, timeout = self.pid(node), CALL_TIMEOUT_MS / 1000
+        pid = self.pid(node)
+        timeout = CALL_TIMEOUT_MS / 1000
         options = [("grpc.enable_http_proxy", 0)]
         async with open_channel(f"{HOST}:{self.ports[node]}", self.tls, options) as channel:
             stub = broker_pb2_grpc.BrokerStub(channel)
@@ -163,7 +164,8 @@ async def watch_machine(processes: Processes, recorder: Recorder) -> None:
     loop = asyncio.get_running_loop()
     before = _waited_ns(processes)
     while True:
-        lag, ends = 0.0, loop.time() + EVERY_S
+        lag = 0.0
+        ends = loop.time() + EVERY_S
         while (now := loop.time()) < ends:
             await asyncio.sleep(STEP_S)
             lag = max(lag, loop.time() - now - STEP_S)
@@ -200,7 +202,8 @@ async def watch_usage(processes: Processes, recorder: Recorder) -> None:
             config = processes.config.node(node)
             disk = await asyncio.to_thread(disk_bytes, config.data_directory)
             total += disk
-            pid, tasks = processes.pid(node), await _tasks(config.entry.http_port)
+            pid = processes.pid(node)
+            tasks = await _tasks(config.entry.http_port)
             with suppress(OSError):  # it has ended
                 recorder.write("usage", node=node, pid=pid, disk=disk, tasks=tasks, **_resources(pid))
                 written[pid] = _number("write_bytes:", Path(f"/proc/{pid}/io").read_bytes()) or 0  # noqa: ASYNC240
@@ -228,7 +231,8 @@ def _number(name: str, text: bytes) -> int | None:
 def _resources(pid: int | None) -> dict[str, object]:
     """Return the threads, open files and resident memory of a process. Raises OSError if it is gone."""
     here = Path(f"/proc/{pid}")
-    threads, memory = len(list((here / "task").iterdir())), int((here / "statm").read_text().split()[1]) * _PAGE
+    threads = len(list((here / "task").iterdir()))
+    memory = int((here / "statm").read_text().split()[1]) * _PAGE
     kinds = _open_files(here)
     return {"threads": threads, "files": kinds.total(), "kinds": kinds, "memory": memory}
 

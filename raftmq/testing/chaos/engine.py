@@ -72,7 +72,8 @@ async def run(experiment: Experiment, settings: Settings, view: View) -> tuple[V
         return _end(folder, Verdict(experiment.name, Level.INVALID, tuple(reasons)), History())
     fault_log: list[dict[str, Any]] = []
     left = ""
-    history, begun = Recorder(folder / HISTORY_FILE), False
+    history = Recorder(folder / HISTORY_FILE)
+    begun = False
     try:
         async with AsyncExitStack() as stack:
             means = _means(experiment, settings, stack)
@@ -176,7 +177,8 @@ class _Run:
     _storage: StorageFeatures | None = None
 
     async def run(self, bucket: str) -> None:
-        experiment, arena = self.experiment, self.arena
+        experiment = self.experiment
+        arena = self.arena
         load = self._load()
         if experiment.storage is not None:
             self._storage = StorageFeatures(experiment, self.settings, bucket, arena, load, self.view.note)
@@ -238,7 +240,8 @@ class _Run:
         )
 
     def _supervisors(self) -> Iterator[Work]:
-        kinds, processes = {type(plan) for plan in self.experiment.faults}, self.arena.processes
+        kinds = {type(plan) for plan in self.experiment.faults}
+        processes = self.arena.processes
         if FlipBit in kinds:
             yield disk.restart_after(processes, disk.REPAIRED)
         if DiskFull in kinds:  # An active fault restarts its node itself, once there is space.
@@ -262,7 +265,9 @@ class _Run:
             await asyncio.sleep(COUNT_EVERY_S)
 
     async def _under_load(self, clients: Workloads) -> None:
-        experiment, arena, view = self.experiment, self.arena, self.view
+        experiment = self.experiment
+        arena = self.arena
+        view = self.view
         if arena.application is not None:
             view.phase = "starting the application"
             view.note("start the application, and wait for its first progress")

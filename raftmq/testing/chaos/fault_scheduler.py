@@ -73,7 +73,8 @@ class FaultScheduler:
 
     async def _repeat_until_hit(self) -> None:
         """Repeat each fault that lacks hits, until it has them or has missed too often for a valid run."""
-        rng, plans = random.Random(f"{self.seed}/hits"), self.experiment.faults
+        rng = random.Random(f"{self.seed}/hits")
+        plans = self.experiment.faults
         for plan in plans:
             while (repeat := plan.repeat) is not None:
                 own = (entry for entry in self.log if entry["repeat_of"] == plans.index(plan))

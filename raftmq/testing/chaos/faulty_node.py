@@ -121,7 +121,8 @@ class FaultyReceiver:
 
     def _release(self) -> None:
         """Deliver, in order, the buffered peer messages whose link is no longer cut."""
-        waiting, self._held = self._held, deque()
+        waiting = self._held
+        self._held = deque()
         for peer, frame in waiting:
             if is_marked(self._cells, Order.HOLD_FROM, peer.node):
                 self._held.append((peer, frame))
@@ -296,7 +297,9 @@ class CrashInjector:
 
 def install_writes(cells: SharedCounters) -> None:
     """Wrap the store that this process opens, so that the process can be crashed at a chosen write."""
-    layer, write, sync = CrashInjector(cells), RocksStore.write, RocksStore.sync
+    layer = CrashInjector(cells)
+    write = RocksStore.write
+    sync = RocksStore.sync
 
     def around_write(store: RocksStore, ops: Sequence[WriteOp]) -> None:
         layer.write(store, ops, lambda: write(store, ops))

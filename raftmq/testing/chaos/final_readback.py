@@ -56,7 +56,8 @@ async def _wait_while_shrinking(backlog: Callable[[], Awaitable[float]]) -> None
 
     async def has_shrunk() -> bool:
         nonlocal lowest
-        before, lowest = lowest, min(lowest, await backlog())
+        before = lowest
+        lowest = min(lowest, await backlog())
         return lowest < before
 
     while await _wait(has_shrunk, DONE_SECONDS) and lowest > 0:  # noqa: ASYNC110  polls the cluster
@@ -233,7 +234,8 @@ def _name(replica: ReplicaDescription) -> str:
 # -- copies ------------------------------------------------------------------------------------------------------------
 
 
-ANSWER_S, AGAIN_S = 10.0, 0.2
+ANSWER_S = 10.0
+AGAIN_S = 0.2
 MAX_BYTES = 8 << 20
 _OPTIONS = (("grpc.enable_http_proxy", 0), ("grpc.max_receive_message_length", 4 * MAX_BYTES))
 
@@ -248,7 +250,8 @@ async def _read_copy(arena: RunContext, node: NodeId, topic: str, bound: Partiti
     rows: list[tuple[int, int, int]] = []
     found: dict[int, str] = {}
     first = offset = _first_full_block(bound)
-    end, gives_up = bound.high_watermark, asyncio.get_running_loop().time() + COPY_SECONDS
+    end = bound.high_watermark
+    gives_up = asyncio.get_running_loop().time() + COPY_SECONDS
     port = arena.topology.config.node(node).entry.client_port
     async with open_channel(f"{HOST}:{port}", arena.topology.tls, _OPTIONS) as channel:
         stub = broker_pb2_grpc.BrokerStub(channel)

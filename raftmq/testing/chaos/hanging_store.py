@@ -26,8 +26,11 @@ from raftmq.settings import QueueSettings
 from raftmq.testing import seaweedfs
 from raftmq.testing.cluster_launcher import PORTS, Processes, addresses, configuration, free_ports, started
 
-TOPIC, QUEUE_GROUP = "orders", "shipping"
-RECORD_BYTES, SEGMENT_BYTES, BACKLOG_BYTES = 2_000, 64_000, 1_000_000
+TOPIC = "orders"
+QUEUE_GROUP = "shipping"
+RECORD_BYTES = 2_000
+SEGMENT_BYTES = 64_000
+BACKLOG_BYTES = 1_000_000
 LEASE_MS = 3_000
 HANG_S = 40.0
 LIMIT_S = 300.0
@@ -98,7 +101,8 @@ async def run(
                 before, (bounds,) = len(history.acknowledged), await client.list_offsets(TOPIC)
                 os.kill(store.pid, signal.SIGSTOP)
                 note(f"the store hangs for {HANG_S:g} s")
-                working, reading = tasks.create_task(_work(client, history)), tasks.create_task(_read(client))
+                working = tasks.create_task(_work(client, history))
+                reading = tasks.create_task(_read(client))
                 await asyncio.sleep(HANG_S)
                 history.was_blocked, history.produced_in_hang = not reading.done(), len(history.acknowledged) - before
                 history.elections = (await client.list_offsets(TOPIC))[0].leader_epoch - bounds.leader_epoch

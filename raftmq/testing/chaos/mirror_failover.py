@@ -30,7 +30,9 @@ from raftmq.testing.chaos.proxies import Proxies, Toxic
 from raftmq.testing.clients.producer import Abort
 from raftmq.testing.cluster_launcher import HOST, Processes, entry, free_ports, started, with_nodes
 
-TOPIC, CONSUMER_GROUP, QUEUE_GROUP = "orders", "billing", "shipping"
+TOPIC = "orders"
+CONSUMER_GROUP = "billing"
+QUEUE_GROUP = "shipping"
 PARTITIONS = 2
 ROUND_TRIP_MS = 80
 STEP_RECORDS = 60
@@ -67,7 +69,8 @@ class History:
     def violations(self) -> list[str]:
         """Return a sentence for each property that does not hold."""
         within = {place: value for place, value in self.consumed.items() if place[1] < self.copied_ends[place[0]]}
-        values, copied = set(self.copied.values()), self.copied.keys()
+        values = set(self.copied.values())
+        copied = self.copied.keys()
         found = {
             "records differ from the source or are missing": sum(self.copied.get(at) != v for at, v in within.items()),
             "records were copied twice": len(self.copied) - len(values),

@@ -131,7 +131,8 @@ class Proxies:
             api = proxies._select_server()
             await _answering(process, port, log)
             proxies.version = version_of(await asyncio.to_thread(api.version) or b"")
-            inner, spare = dict(routes), free_ports(2 * len(keep_ports))
+            inner = dict(routes)
+            spare = free_ports(2 * len(keep_ports))
             for name in keep_ports:
                 relay = proxies._relays[name] = PortRelay(routes[name][0], spare.pop(), spare.pop(), routes[name][1])
                 await relay.open()

@@ -66,7 +66,8 @@ class RoleProof(BaseModel):
 
     def why_missed(self) -> str:
         """Return why the nodes' logs do not confirm the targeted role, or an empty string if they do."""
-        seen, hit = self.seen, ", ".join(map(str, self.nodes))
+        seen = self.seen
+        hit = ", ".join(map(str, self.nodes))
         if seen.leader is None:
             return f"{seen} when node {hit} was hit"
         if self.role == "follower":
@@ -124,7 +125,8 @@ class Roles:
         Their logs end at the moment of the fault. Newer lines of other nodes are ignored, because they may already show
         the election that the fault caused.
         """
-        group, leading = self._observer.groups[before.partition], dict(before.leading)
+        group = self._observer.groups[before.partition]
+        leading = dict(before.leading)
         for node in nodes:
             self._read([node])
             leading.pop(node, None)
@@ -145,7 +147,8 @@ class Roles:
             if pid := re.search(r" pid=(\d+)", found.string):
                 self._pids[node] = int(pid[1])
         elif found[2] is not None:
-            group, term = int(found[2]), int(found[3])
+            group = int(found[2])
+            term = int(found[3])
             if found[1] == "leadership ended":
                 self._leading[node].pop(group, None)
             else:

@@ -8,7 +8,8 @@ from typing import Annotated
 from pydantic import PlainValidator, WithJsonSchema
 
 RATE_MAX = 100_000
-MULTIPLE_MIN, MULTIPLE_MAX = 0.01, 100
+MULTIPLE_MIN = 0.01
+MULTIPLE_MAX = 100
 _MULTIPLE = r"^(?:([0-9]+(?:\.[0-9]+)?)x )?max$"
 
 

@@ -77,7 +77,8 @@ def _missing_for(name: str, experiment: Experiment) -> str:
 
 
 def _unreachable_minimums(experiment: Experiment) -> Iterator[str]:
-    minimum, plans = experiment.minimum, experiment.workloads
+    minimum = experiment.minimum
+    plans = experiment.workloads
     if minimum.faults and not experiment.faults:
         yield "the experiment has no faults; add one, or set 'minimum.faults' to 0"
     has_reader = any(
@@ -143,7 +144,8 @@ def _faults_without_effect(experiment: Experiment) -> Iterator[str]:
 def missed_rates(workloads: Mapping[str, WorkloadFigures], minimum: Minimum) -> Iterator[str]:
     """Describe each way in which a workload's load was far from the planned one."""
     for name, figures in workloads.items():
-        overall, sent = figures.overall, figures.acknowledged + figures.unsuccessful
+        overall = figures.overall
+        sent = figures.acknowledged + figures.unsuccessful
         if not all(figures.capacities):
             yield f"{name}: the nodes acknowledged nothing while their capacity was measured"
         if any(later * COLLAPSE_FACTOR < earlier for earlier, later in pairwise(figures.capacities)):

@@ -81,8 +81,12 @@ class StorageFeatures:
         note: Callable[[str], None],
     ) -> None:
         assert experiment.storage is not None
-        self._plan, self._duration_s = experiment.storage, experiment.duration
-        self._settings, self._arena, self._load, self._note = settings, arena, load, note
+        self._plan = experiment.storage
+        self._duration_s = experiment.duration
+        self._settings = settings
+        self._arena = arena
+        self._load = load
+        self._note = note
         self._topics = [TOPIC, *experiment.separate_topics]
         self._bulk = bulk.BulkTopic(self._plan, load, arena.nodes)
         self._folder = folder = settings.folder.resolve()
@@ -177,7 +181,8 @@ class StorageFeatures:
                 topic, tiered=True, local_retention_bytes=size, timeout_ms=_TIMEOUT_MS
             )
         standby = await self._running.enter_async_context(started(self._new_cluster(STANDBY)))
-        source, every = addresses(self._arena.processes), f"{self._plan.backup_interval_s}s"
+        source = addresses(self._arena.processes)
+        every = f"{self._plan.backup_interval_s}s"
         # A second chain begins during the run, and the first one expires. At half the duration, a third full backup
         # would run just when the recovery is measured.
         chains = "--every", every, "--keep", every, "--full-every", f"{max(1, round(0.6 * self._duration_s))}s"

@@ -42,7 +42,8 @@ def _resolve(location: Location, root: type[BaseModel], variants: Variants) -> t
             kind = variants[str(location[0])][str(step)]
         elif item_type(kind) or keys_of(kind):
             steps.append(step)
-            section, kind = kind, item_type(kind) or keys_of(kind).get(str(step))
+            section = kind
+            kind = item_type(kind) or keys_of(kind).get(str(step))
         else:
             break
     return tuple(steps), section
@@ -51,7 +52,8 @@ def _resolve(location: Location, root: type[BaseModel], variants: Variants) -> t
 def _reworded(location: Location, section: Any, details: Sequence[ErrorDetails], variants: Variants) -> ErrorDetails:
     """Merge the validation errors of one key into one. Pydantic reports one error for each type in a union."""
     detail = next((one for one in details if one["type"] != "literal_error"), details[0])
-    given, context = detail["input"], detail.get("ctx", {})
+    given = detail["input"]
+    context = detail.get("ctx", {})
     words = [
         word
         for one in details
@@ -61,8 +63,10 @@ def _reworded(location: Location, section: Any, details: Sequence[ErrorDetails],
     if detail["type"] == "extra_forbidden":
         text = f"unknown key; {suggestion(str(location[-1]), keys_of(section))}"
     elif detail["type"] == "union_tag_invalid":
-        key, known = context["discriminator"].strip("'"), variants[str(location[0])]
-        location, text = (*location, key), f"there is no {key} '{context['tag']}'; {suggestion(context['tag'], known)}"
+        key = context["discriminator"].strip("'")
+        known = variants[str(location[0])]
+        location = (*location, key)
+        text = f"there is no {key} '{context['tag']}'; {suggestion(context['tag'], known)}"
     elif detail["type"] == "union_tag_not_found":
         text = f"the key {context['discriminator']} is required"
     elif words and isinstance(given, str):

@@ -116,14 +116,16 @@ def judge(experiment: Experiment, events: History, faults: Sequence[dict[str, An
         figures["warnings"] = warnings
     promised = properties.promised(bounds)
     named = {*experiment.properties, *promised}
-    judged, empty = [], []
+    judged = []
+    empty = []
     for check in properties.all_checks(bounds):
         found = check.run(events)
         wanted = check.name in named
         empty += [f"{check.name}: {said}" for said in found.unclear[:1]]
         if wanted or found.count:
             said = check.description + (f" Here: {promised[check.name]}." if check.name in promised else "")
-            evidence, is_unclear = tuple(found.violations), bool(found.unclear)
+            evidence = tuple(found.violations)
+            is_unclear = bool(found.unclear)
             judged.append(PropertyResult(check.name, said, wanted, found.examined, found.count, evidence, is_unclear))
     judged.sort(key=lambda property_: not property_.name.startswith("application-"))
     broken = [f"{property_.name}: {property_.evidence[0]}" for property_ in judged if property_.violations]
@@ -158,7 +160,8 @@ def with_role_checked(fault: dict[str, Any]) -> dict[str, Any]:
 def _bounds(experiment: Experiment, events: History, faults: Sequence[dict[str, Any]]) -> Bounds:
     """Return the experiment's time limits, extended if the cluster's election timeout is longer than the one second
     that they assume."""
-    cluster, found = experiment.cluster, experiment.bounds.model_dump()
+    cluster = experiment.cluster
+    found = experiment.bounds.model_dump()
     longer_s = ELECTION_TIMEOUTS * max(0, cluster.election_timeout_ms - 1000) / 1000
     for name in ("leader_s", "acknowledged_s", "latency_s", "unavailable_s_max", "wait_s_max"):
         if found[name] is not None:

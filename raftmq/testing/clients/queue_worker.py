@@ -42,7 +42,9 @@ class ErraticWorker(ABC):
         return self._rng.choices([action for action, _ in weights], [weight for _, weight in weights])[0]
 
     async def act(self, message: QueueMessage, action: Action) -> None:
-        rng, lease_ms, timing = self._rng, self._lease_ms, self._timing
+        rng = self._rng
+        lease_ms = self._lease_ms
+        timing = self._timing
         match action:
             case "late":
                 await self._ack_after(message, message.lease_left_ms + rng.randint(*timing.late_ms))

@@ -21,8 +21,11 @@ from raftmq.core.records.batch import partition_for_key
 from raftmq.errors import NotFound
 from raftmq.settings import QueueSettings
 
-TOPIC, QUEUE_GROUP, CONSUMER_GROUP = "orders", "workers", "readers"
-PARTITIONS, KEYS = 3, 16
+TOPIC = "orders"
+QUEUE_GROUP = "workers"
+CONSUMER_GROUP = "readers"
+PARTITIONS = 3
+KEYS = 16
 SLOW, FAILS_ONCE = "slow", "fails-once"
 """The values of the records that the referee sends."""
 GROWN_PARTITIONS = 6

@@ -739,7 +739,8 @@ class History:
 
     def sent_row(self, value: int) -> int:
         """Return the row in ``sends`` with this value, or -1 if the value was not sent."""
-        index, number = self.row_of.get(value // FAR, ()), value % FAR
+        index = self.row_of.get(value // FAR, ())
+        number = value % FAR
         return index[number] if number < len(index) else -1
 
     def stalled_s(self, begin: int, end: int) -> float:
@@ -751,7 +752,8 @@ class History:
 
     def sent(self, client: str, partition: str, value: int, offset: int | None) -> None:
         """Add a send that starts after all earlier ones have returned. An `offset` of None means an unknown outcome."""
-        time, outcome = 2 * len(self.sends), Outcome.INFO if offset is None else Outcome.OK
+        time = 2 * len(self.sends)
+        outcome = Outcome.INFO if offset is None else Outcome.OK
         row = self.clients.of(client), self.partitions.of(partition), value, time, time + 1, outcome
         self.sends.add(*row, -1 if offset is None else offset, -1)
 

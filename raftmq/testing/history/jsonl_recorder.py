@@ -273,7 +273,8 @@ class Reader:
         self._latest: dict[int, int] = {}
         self._topics: dict[int, TopicOperation] = {}
         self._faults: dict[int, int] = {}
-        queues, groups = _QueueReader(self.history.queues), _GroupReader(self.history.groups)
+        queues = _QueueReader(self.history.queues)
+        groups = _GroupReader(self.history.groups)
         self._queues = queues
         self._take = {
             "client": self._client,
@@ -354,7 +355,8 @@ class Reader:
         sends = self.history.sends
         if event["type"] == "invoke":
             values = event["values"]
-            count, first = len(values), len(sends)
+            count = len(values)
+            first = len(sends)
             for column, number in (
                 (sends.op, event["op"]),
                 (sends.client, self.history.clients.of(event["client"])),
@@ -382,7 +384,8 @@ class Reader:
                 sends.offset[row] = offset + position
 
     def _poll(self, event: Mapping[str, Any]) -> None:
-        polls, values = self.history.polls, event["values"]
+        polls = self.history.polls
+        values = event["values"]
         count = len(values)
         reader = self.history.readers.of(f"{event['client']} session {event['session']}")
         polls.reader.extend([reader] * count)
@@ -398,7 +401,8 @@ class Reader:
         self.history.positions[reader, self.history.partitions.of(event["partition"])] = event["offset"]
 
     def _final(self, event: Mapping[str, Any]) -> None:
-        log, values = self.history.final_of(event["partition"]), event["values"]
+        log = self.history.final_of(event["partition"])
+        values = event["values"]
         log.offset.extend(range(event["offset"], event["offset"] + len(values)))
         log.value.extend(values)
         log.epoch.extend([event["epoch"]] * len(values))

@@ -210,7 +210,8 @@ class Checker:
         """Make the first observation of a replica, which covers its whole log, both on disk and in memory."""
         with process.node.store.intact():
             stored = list(process.node.logs.scan_headers(replica.generation, replica.row.raft_start))
-        start, last = replica.row.raft_start, replica.node.last_index
+        start = replica.row.raft_start
+        last = replica.node.last_index
         entries = [replica.entry(LogIndex(index)) or stored[index - start] for index in range(start, last + 1)]
         history = self.histories.of(replica.id)
         entries = self.originals(replica, entries)
@@ -225,7 +226,8 @@ class Checker:
         kept = min(before.last, sight.last)
         while sight.chains[kept] != before.chains[kept]:
             kept = LogIndex(kept - 1)
-        sight.before, sight.kept = before, kept
+        sight.before = before
+        sight.kept = kept
         sight.entries = tuple(entry for entry in sight.entries if entry.index > kept)
         self.states["snapshots installed"] += 1
         if process.core.orders[replica.id] != replica.node.term:
@@ -249,7 +251,9 @@ class Checker:
 
         An entry can be replaced and leave the cache between two observations. Its term then shows that.
         """
-        group, chains, terms = sight.group, sight.chains, sight.terms
+        group = sight.group
+        chains = sight.chains
+        terms = sight.terms
         kept = min(before.last, sight.last)
         while kept > 0:
             entry = group.entry(LogIndex(kept))
@@ -287,7 +291,8 @@ def _shown(process: NodeProcess, replica: Replica) -> tuple[object, ...]:
 
     The row is replaced on every change, and the applied index determines the state machine's state.
     """
-    node, machine = replica.node, replica.machine
+    node = replica.node
+    machine = replica.machine
     return (
         node.role,
         node.term,

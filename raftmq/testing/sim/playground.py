@@ -58,7 +58,8 @@ class Cluster:
         self._cluster.close()
 
     def _is_formed(self) -> bool:
-        count, assemblies = len(self._cluster.nodes), self._cluster.assemblies
+        count = len(self._cluster.nodes)
+        assemblies = self._cluster.assemblies
         return len(assemblies) == count and all(len(each.controller.image.nodes) == count for each in assemblies)
 
     # -- your code ---------------------------------------------------------------------------------------------------

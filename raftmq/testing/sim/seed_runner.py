@@ -306,7 +306,9 @@ def shrink(
             found = run_plan(candidate)
             runs += 1
             if not found.passed:
-                plan, faults, result = candidate, fewer, found
+                plan = candidate
+                faults = fewer
+                result = found
                 pieces = max(2, pieces - 1)
                 progress(len(faults), runs)
                 break

@@ -113,7 +113,8 @@ def _quiet_clients() -> Iterator[None]:
 
 def finish(simulation: Simulation) -> Result:
     """Run a simulation to its result, then tear it down."""
-    error, details = "", ""
+    error = ""
+    details = ""
     try:
         with _quiet_clients():
             simulation.run()
@@ -213,7 +214,8 @@ class Simulation:
 
     def _safety(self) -> None:
         self.phase = "safety"
-        plan, cluster = self.plan, self.cluster
+        plan = self.plan
+        cluster = self.cluster
         numbers = count()
         for producer in plan.producers:
             dress = partial(self.workforce.dress, producer.topic)
@@ -265,7 +267,8 @@ class Simulation:
 
     def _liveness(self) -> None:
         self.phase = "liveness"
-        plan, cluster = self.plan, self.cluster
+        plan = self.plan
+        cluster = self.cluster
         self.faults.heal()
         self.members.heal()
         if self.memberships is not None:
@@ -361,7 +364,8 @@ class Simulation:
 
     def _judge(self) -> None:
         self.phase = "final read"
-        cluster, oracle = self.cluster, self.cluster.checker.oracle
+        cluster = self.cluster
+        oracle = self.cluster.checker.oracle
         final = Final(list(cluster.nodes.values()), oracle)
         process, client = cluster.client("final")
 
@@ -402,7 +406,8 @@ class Simulation:
                 replica = node.core.replicas.group(topics[key.topic].partitions[key.number].group)
                 if replica is not None:
                     history = self.cluster.checker.histories.of(replica.id)
-                    start, last = replica.row.raft_start, replica.node.last_index
+                    start = replica.row.raft_start
+                    last = replica.node.last_index
                     with node.store.intact():
                         stored = node.logs.read_entries(replica.generation, start, last, 1 << 40)
                     stored = self.cluster.checker.originals(replica, stored)

@@ -8,7 +8,10 @@ import sys
 import aio_pika
 from aio_pika.exceptions import AMQPError, ChannelInvalidStateError, DeliveryError
 
-ADDRESSES, QUEUE, KILL, COUNT = sys.argv[1].split(","), sys.argv[2], sys.argv[3:], 300
+ADDRESSES = sys.argv[1].split(",")
+QUEUE = sys.argv[2]
+KILL = sys.argv[3:]
+COUNT = 300
 logging.disable()  # aio-pika tells of each lost connection
 LOST = (AMQPError, ChannelInvalidStateError, DeliveryError, ConnectionError, asyncio.TimeoutError, RuntimeError)
 seen = {"done": set(), "requeued": set(), "twice": 0, "connections": 0}

@@ -68,7 +68,8 @@ def results():
 
 def control():
     """Countdowns, inspect, revoke and events."""
-    events, listening = set(), threading.Event()
+    events = set()
+    listening = threading.Event()
 
     def listen():
         with app.connection() as connection:

@@ -8,7 +8,10 @@ import time
 
 import pika
 
-ADDRESSES, QUEUE, KILL, COUNT = sys.argv[1].split(","), sys.argv[2], sys.argv[3:], 300
+ADDRESSES = sys.argv[1].split(",")
+QUEUE = sys.argv[2]
+KILL = sys.argv[3:]
+COUNT = 300
 connections = 0
 
 
@@ -28,7 +31,9 @@ def connect():
 
 def publish():
     """Each message until it is confirmed."""
-    channel, number, persistent = None, 0, pika.BasicProperties(delivery_mode=2, headers={"from": "pika"})
+    channel = None
+    number = 0
+    persistent = pika.BasicProperties(delivery_mode=2, headers={"from": "pika"})
     while number < COUNT:
         if number == COUNT // 2 and KILL:
             subprocess.run(KILL.pop(), shell=True, check=True)

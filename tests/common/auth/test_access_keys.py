@@ -24,7 +24,8 @@ from raftmq.core.metadata.users import (
 from raftmq.errors import InvalidArgument, NotFound, Overloaded, PreconditionFailed, Unauthenticated, Unavailable
 from tests.support.messages import message
 
-HERE, THERE = "10.0.0.1", "10.0.0.2"
+HERE = "10.0.0.1"
+THERE = "10.0.0.2"
 
 
 class NodeWithKeys:
@@ -74,7 +75,8 @@ def test_access_key_secret_derivation_is_stable_across_releases() -> None:
 
 
 async def test_access_key_authenticates_its_user_until_the_key_is_revoked(keyed: NodeWithKeys) -> None:
-    old, new = await keyed.add(), await keyed.add()
+    old = await keyed.add()
+    new = await keyed.add()
     assert re.fullmatch(r"[A-Z2-7]{20} [A-Z2-7]{40}", " ".join(old))
     assert (await keyed.user(*old), await keyed.user(*new)) == ("billing", "billing")
     with pytest.raises(Unauthenticated, match=message("signature-does-not-match-request")):
@@ -89,7 +91,8 @@ async def test_access_key_authenticates_its_user_until_the_key_is_revoked(keyed:
 
 
 async def test_access_keys_survive_a_password_change_but_not_user_deletion(keyed: NodeWithKeys) -> None:
-    key, other = await keyed.add(), await keyed.add("shop")
+    key = await keyed.add()
+    other = await keyed.add("shop")
     assert keyed.image.users.names() == ["billing", "shop"]
     keyed.apply(*set_user(keyed.image, "billing", make_verifiers("password"), b"secret"))
     assert await keyed.user(*key) == "billing"
@@ -117,7 +120,9 @@ async def test_access_key_secret_is_not_stored_in_metadata_and_cannot_be_verifie
 async def test_access_keys_derived_from_the_old_and_new_master_seed_both_work_during_rotation(
     keyed: NodeWithKeys,
 ) -> None:
-    old, first, second = await keyed.add(), keyed.file.read_bytes(), new_seed()
+    old = await keyed.add()
+    first = keyed.file.read_bytes()
+    second = new_seed()
     keyed.write(second + first)
     new = await keyed.add()
     assert (await keyed.user(*old), await keyed.user(*new)) == ("billing", "billing")
@@ -142,7 +147,8 @@ async def test_access_key_creation_fails_without_a_master_seed_file_or_beyond_th
 
 
 async def test_wrong_signatures_are_throttled_per_access_key_and_address(keyed: NodeWithKeys) -> None:
-    key, neighbour = await keyed.add(), await keyed.add()
+    key = await keyed.add()
+    neighbour = await keyed.add()
     for _ in range(10):
         with pytest.raises(Unauthenticated):
             await keyed.user(key[0], "a guess")

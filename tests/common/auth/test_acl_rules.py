@@ -31,7 +31,9 @@ from tests.support.rpc import METHODS
 READ, WRITE, CREATE, DESCRIBE = (
     int(operation) for operation in (Operation.READ, Operation.WRITE, Operation.CREATE, Operation.DESCRIBE)
 )
-TOPIC, GROUP, CLUSTER = Resource.TOPIC, Resource.GROUP, Resource.CLUSTER
+TOPIC = Resource.TOPIC
+GROUP = Resource.GROUP
+CLUSTER = Resource.CLUSTER
 
 
 def rules_of(*rules: Rule) -> Rules:
@@ -109,7 +111,9 @@ def test_acl_rule_limit_rejects_new_rules_but_not_changes(monkeypatch: pytest.Mo
 
 def test_acl_rights_match_a_naive_model() -> None:
     """Random events are replayed, and the rights must equal those from a scan of all rules."""
-    rng, rules, model = Random(7), rules_of(), dict[tuple[str, Resource, str], Rule]()
+    rng = Random(7)
+    rules = rules_of()
+    model = dict[tuple[str, Resource, str], Rule]()
     patterns = ["*", "a*", "ab*", "a", "ab", "abc", "b"]
     for _ in range(300):
         event = RulesSet(
@@ -122,7 +126,8 @@ def test_acl_rights_match_a_naive_model() -> None:
         )
         rules = with_rules(rules, event.rules)
         model.update({rule.key: rule for rule in event.rules})
-        user, name = rng.choice("xyz"), rng.choice(["a", "ab", "abc", "b", "c"])
+        user = rng.choice("xyz")
+        name = rng.choice(["a", "ab", "abc", "b", "c"])
         matching = [
             rule
             for rule in model.values()
@@ -165,7 +170,8 @@ def test_nodes_and_superusers_bypass_acls_and_anonymous_has_no_rights() -> None:
 
 def test_acl_decision_cache_is_bounded_and_cleared_when_rules_change() -> None:
     rules = rules_of(Rule("billing", TOPIC, "orders", READ))
-    permissions, billing = Permissions([], lambda: rules), Caller.user("billing")
+    permissions = Permissions([], lambda: rules)
+    billing = Caller.user("billing")
     assert permissions.rights(billing, TOPIC, "orders") == READ | DESCRIBE
     rules = with_rules(rules, [Rule("billing", TOPIC, "orders", WRITE)])
     assert permissions.rights(billing, TOPIC, "orders") == WRITE | DESCRIBE

@@ -21,8 +21,10 @@ from tests.support.messages import message
 
 pytestmark = pytest.mark.extended
 
-HERE, THERE = "10.0.0.1", "10.0.0.2"
-RIGHT, OTHER = make_verifiers("right"), make_verifiers("other")
+HERE = "10.0.0.1"
+THERE = "10.0.0.2"
+RIGHT = make_verifiers("right")
+OTHER = make_verifiers("other")
 
 
 class Cluster:
@@ -65,7 +67,8 @@ def basic(text: str) -> str:
 
 
 async def test_login_token_is_valid_on_every_node_until_the_users_password_changes(cluster: Cluster) -> None:
-    first, second = cluster.node(), cluster.node()
+    first = cluster.node()
+    second = cluster.node()
     session = await sign_in(first)
     assert [await name(node, session) for node in (first, second, cluster.node())] == ["billing"] * 3
     cluster.apply(set_user(cluster.image, "stranger", OTHER, b""))
@@ -102,7 +105,8 @@ async def test_login_token_of_a_deleted_user_stays_invalid_if_the_user_name_is_r
 
 
 async def test_logout_revokes_that_login_token_on_every_node_and_keeps_the_users_other_token(cluster: Cluster) -> None:
-    node, other = cluster.node(), cluster.node()
+    node = cluster.node()
+    other = cluster.node()
     first = await sign_in(node)
     cluster.now += 1
     second = await sign_in(node)
@@ -150,7 +154,8 @@ async def test_login_token_is_rejected_as_expired_after_its_lifetime(cluster: Cl
 
 
 async def test_node_with_stale_metadata_accepts_a_login_token_issued_after_a_password_change(cluster: Cluster) -> None:
-    behind, image = cluster.node(), cluster.image
+    behind = cluster.node()
+    image = cluster.image
     cluster.apply(set_user(cluster.image, "billing", OTHER, b"", is_known=True))
     session = await sign_in(cluster.node(), password="other")
     cluster.image = image
@@ -186,7 +191,8 @@ async def test_repeated_basic_auth_password_is_hashed_only_once(
 
 
 async def test_an_unknown_user_is_refused_like_a_wrong_password(cluster: Cluster) -> None:
-    node, told = cluster.node(), set()
+    node = cluster.node()
+    told = set()
     for user, password in (("billing", "wrong"), ("nobody", "wrong")):
         with pytest.raises(Unauthenticated) as error:
             await sign_in(node, user, password)
@@ -234,7 +240,8 @@ async def test_malformed_authorization_header_is_unauthenticated(cluster: Cluste
 async def test_failed_scram_basic_and_password_logins_report_user_and_address_to_the_failure_callback(
     cluster: Cluster,
 ) -> None:
-    node, noted = cluster.node(), []
+    node = cluster.node()
+    noted = []
     node.note_failure = lambda *failure: noted.append(failure)
     with pytest.raises(Unauthenticated):
         await sign_in(node, "nobody")
@@ -249,7 +256,8 @@ async def test_failed_scram_basic_and_password_logins_report_user_and_address_to
 async def test_empty_password_is_rejected_even_if_it_is_stored(cluster: Cluster, is_imported: bool) -> None:
     imported = rabbitmq_passwords.make_verifiers("sha256", b"salt" + hashlib.sha256(b"salt").digest())
     cluster.apply(set_user(cluster.image, "machine", imported if is_imported else make_verifiers(""), b""))
-    node, noted = cluster.node(), []
+    node = cluster.node()
+    noted = []
     node.note_failure = lambda *failure: noted.append(failure)
     with pytest.raises(Unauthenticated):
         await sign_in(node, "machine", "")

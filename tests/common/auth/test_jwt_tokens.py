@@ -23,7 +23,8 @@ from raftmq.errors import Unauthenticated, Unavailable
 from tests.support.messages import message
 from tests.support.openid import server_context, trusted_certificate
 
-ISSUER, AUDIENCE = "https://issuer.test/", "raftmq"
+ISSUER = "https://issuer.test/"
+AUDIENCE = "raftmq"
 EC = ec.generate_private_key(ec.SECP256R1())
 ED = ed25519.Ed25519PrivateKey.generate()
 
@@ -151,7 +152,8 @@ def test_jwt_issuer_key_file_with_a_weak_private_or_symmetric_key_is_rejected(tm
 async def test_jwt_issuer_keys_are_reloaded_and_the_last_good_keys_are_kept_if_the_file_is_missing(
     tmp_path: Path,
 ) -> None:
-    now, file = [0.0], tmp_path / "keys.json"
+    now = [0.0]
+    file = tmp_path / "keys.json"
     verifier = TokenVerifier([Issuer(ISSUER, AUDIENCE, file)], lambda: now[0])
     with pytest.raises(Unavailable, match=r"keys\.json"):
         await verifier.verify(token(kid="a"))

@@ -8,7 +8,8 @@ from raftmq.common.auth.principals import Caller
 from raftmq.common.auth.producer_id_ownership import ProducerOwners
 from raftmq.errors import ClusterTooOld, NotReady, PermissionDenied
 
-BILLING, OTHER = Caller.user("billing"), Caller.user("other")
+BILLING = Caller.user("billing")
+OTHER = Caller.user("other")
 
 
 class Cluster:

@@ -116,7 +116,8 @@ async def test_jwt_with_a_groups_overage_claim_authenticates_without_groups_and_
 def test_roles_from_jwt_groups_add_to_a_users_acl_permissions_but_deny_rules_override_them() -> None:
     own = [Rule("ada", Resource.TOPIC, "orders.secret", deny=63), Rule("ada", Resource.TOPIC, "*", Operation.CREATE)]
     rules = with_rules({}, own)
-    permissions, always = Permissions((), lambda: rules), Operation.CREATE | Operation.DESCRIBE
+    permissions = Permissions((), lambda: rules)
+    always = Operation.CREATE | Operation.DESCRIBE
     assert permissions.rights(member("shop"), Resource.TOPIC, "orders.eu") == always | Operation.READ | Operation.WRITE
     assert permissions.rights(member(), Resource.TOPIC, "orders.eu") == always
     assert permissions.rights(member("shop"), Resource.TOPIC, "invoices") == always
@@ -125,7 +126,8 @@ def test_roles_from_jwt_groups_add_to_a_users_acl_permissions_but_deny_rules_ove
 
 @pytest.mark.parametrize("names", [(), ("platform",)])
 def test_every_kind_of_permission_check_grants_access_through_roles_from_jwt_groups(names: tuple[str, ...]) -> None:
-    permissions, caller = Permissions((), dict), member(*names)
+    permissions = Permissions((), dict)
+    caller = member(*names)
     assert [
         permissions.may_describe(caller, Resource.GROUP, "billing"),
         permissions.may_describe(caller, Resource.TOPIC, "__groups"),
@@ -144,7 +146,8 @@ def test_login_token_with_the_longest_name_and_most_groups_fits_in_a_browser_coo
 
 class Nodes:
     def __init__(self, keys: Path) -> None:
-        self.keys, self.now = keys, time.time()
+        self.keys = keys
+        self.now = time.time()
 
     def entry(self, issuer: str, groups: Any) -> Issuer:
         return Issuer(issuer, "raftmq", self.keys, "email", groups=groups)
@@ -201,7 +204,8 @@ async def test_id_token_with_a_wrong_nonce_audience_issuer_or_expiry_is_rejected
 async def test_openid_session_gets_its_groups_from_the_issuer_config_of_the_node_serving_the_request(
     nodes: Nodes,
 ) -> None:
-    first, second = nodes.accepting(issuer=GROUPS), nodes.accepting(issuer=GROUPS)
+    first = nodes.accepting(issuer=GROUPS)
+    second = nodes.accepting(issuer=GROUPS)
     entry = nodes.entry("issuer", GROUPS)
     user = identity_of(await first.verify_id_token(id_token(), entry, "console", "n"), entry).caller
     token = first.sign_in_by_openid(user, "issuer", 3600).token

@@ -13,7 +13,8 @@ from raftmq.common.tls.pem import CertificateError, Pems
 
 
 def test_client_tls_check_names_the_unusable_file(tmp_path: Path) -> None:
-    authority, file = Authority.create("test"), tmp_path / "client.pem"
+    authority = Authority.create("test")
+    file = tmp_path / "client.pem"
     own, other = (authority.issue(name, ["localhost"], Use.NODE) for name in ("own", "other"))
     encrypted = serialization.load_pem_private_key(own.key, None).private_bytes(
         serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.BestAvailableEncryption(b"word")

@@ -176,7 +176,8 @@ def test_client_tls_credentials_load_from_a_bundle_or_separate_files(authority: 
 
 def test_renewed_key_file_keeps_its_owner_and_group_permissions(tmp_path: Path) -> None:
     """A node need not run as the user who renews its key."""
-    file, owner = tmp_path / "node-1.key", (os.getuid(), os.getgid())
+    file = tmp_path / "node-1.key"
+    owner = (os.getuid(), os.getgid())
     write(file, b"old", secret=True)
     assert file.stat().st_mode & 0o777 == 0o600
     if os.geteuid() == 0:

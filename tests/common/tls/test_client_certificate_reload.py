@@ -47,7 +47,8 @@ async def _reach(channel: NodeChannel) -> None:
 
 
 async def test_all_client_connections_pick_up_a_renewed_certificate(tmp_path: Path) -> None:
-    old, new = Authority.create("old"), Authority.create("new")
+    old = Authority.create("old")
+    new = Authority.create("new")
     credentials = Credentials(write_client(tmp_path / "me.pem", old))
     async with asyncio.timeout(60), AsyncExitStack() as after:
         async with AsyncExitStack() as before:

@@ -62,9 +62,11 @@ class _ProxyWithoutBackend(_Console):
 async def test_connecting_to_an_http_or_kafka_port_raises_wrong_port(
     tmp_path: Path, port: type[asyncio.Protocol], tls: bool
 ) -> None:
-    context, mine = None, None
+    context = None
+    mine = None
     if tls:
-        mine, pair = write_client(tmp_path / "me.pem", AUTHORITY), AUTHORITY.issue("n", ("127.0.0.1",), Use.NODE)
+        mine = write_client(tmp_path / "me.pem", AUTHORITY)
+        pair = AUTHORITY.issue("n", ("127.0.0.1",), Use.NODE)
         (tmp_path / "pair.pem").write_bytes(pair.key + pair.certificate)
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         context.load_cert_chain(tmp_path / "pair.pem")

@@ -18,7 +18,8 @@ def voting(member_id: str, vote: Assignor) -> Join:
 
 
 def assignors_after(*changes: Join | Leave) -> list[Assignor]:
-    log, found = Log(), []
+    log = Log()
+    found = []
     for change in changes:
         log.do(change)
         log.machine = restarted(log.machine)

@@ -93,7 +93,10 @@ def test_group_join_with_the_range_assignor_round_trips_at_command_version_8() -
 
 def test_stored_consumer_group_offset_and_producer_state_encodes_to_golden_bytes() -> None:
     group = ConsumerGroup("g")
-    group.epoch, group.resting_since, group.assignor, group.classic = 4, 5, Assignor.RACK_AWARE, CLASSIC
+    group.epoch = 4
+    group.resting_since = 5
+    group.assignor = Assignor.RACK_AWARE
+    group.classic = CLASSIC
     group.facts = {topic.name: topic for topic in FACTS}
     group.members = {"m": Member("m", ("t", "u"), 10, 20, 2, "i", "c", "a")}
     group.owners, group.target = {KEY: Ownership("m", 3, 4)}, {KEY: "m", TopicPartition(8, 0): "m"}

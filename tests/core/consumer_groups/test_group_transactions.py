@@ -249,7 +249,9 @@ class Model:
         """All of them may arrive once more."""
 
     def step(self) -> None:
-        producer, partition, offset = self.rng.randint(0, 3), self.rng.randrange(4), self.rng.randrange(100)
+        producer = self.rng.randint(0, 3)
+        partition = self.rng.randrange(4)
+        offset = self.rng.randrange(100)
         match self.rng.choice(("commit", "commit", "commit", "end", "again", "set", "restart", "store")):
             case "commit":
                 sent = commit(producer, self.epochs.get(producer, 0), (partition, offset))

@@ -18,7 +18,8 @@ pytestmark = pytest.mark.extended
 
 
 def test_consumer_group_raft_log_size_stays_bounded_under_continuous_offset_commits() -> None:
-    machine, extents = GroupsMachine(), Extents()
+    machine = GroupsMachine()
+    extents = Extents()
     largest = 0
     for number in range(3_000):
         change = Commit("", 0, ((key(0), Position(number, "x" * 4_000)),))

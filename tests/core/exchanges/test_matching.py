@@ -37,7 +37,8 @@ def naive(kind: ExchangeKind, binding: Binding, key: str, headers: Pairs) -> boo
 def naive_pattern(pattern: list[str], words: list[str]) -> bool:
     if not pattern:
         return not words
-    first, rest = pattern[0], pattern[1:]
+    first = pattern[0]
+    rest = pattern[1:]
     if first == "#":
         return any(naive_pattern(rest, words[skipped:]) for skipped in range(len(words) + 1))
     return bool(words) and first in ("*", words[0]) and naive_pattern(rest, words[1:])
@@ -135,7 +136,8 @@ def test_headers_exchange_checks_only_bindings_that_name_a_present_header(
 ) -> None:
     shared = ("kind", b"order")
     bindings = [Binding(topic=f"t{number}", headers=(shared, ("shop", b"%d" % number))) for number in range(5_000)]
-    tested, has = [], matching._has
+    tested = []
+    has = matching._has
     monkeypatch.setattr(matching, "_has", lambda given, binding: tested.append(binding) or has(given, binding))
     assert fitting(ExchangeKind.HEADERS, bindings, "", [shared, ("shop", b"77")]) == ["t77"]
     assert len(tested) <= 2

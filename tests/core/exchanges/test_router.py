@@ -12,7 +12,9 @@ from raftmq.core.metadata.exchanges import SNS, Binding, ExchangeKind, ExchangeR
 from raftmq.errors import PreconditionFailed, UnknownExchange
 from tests.support.messages import message
 
-FANOUT, TOPIC, DIRECT = ExchangeKind.FANOUT, ExchangeKind.TOPIC, ExchangeKind.DIRECT
+FANOUT = ExchangeKind.FANOUT
+TOPIC = ExchangeKind.TOPIC
+DIRECT = ExchangeKind.DIRECT
 
 
 def to_topic(topic: str, key: str = "") -> Binding:
@@ -88,7 +90,9 @@ def test_router_recompiles_only_changed_exchanges(monkeypatch: pytest.MonkeyPatc
         original(matcher, record)
 
     monkeypatch.setattr(Matcher, "__init__", counted)
-    same, before, after = exchange("same", to_topic("t")), exchange("changed"), exchange("changed", to_topic("u"))
+    same = exchange("same", to_topic("t"))
+    before = exchange("changed")
+    after = exchange("changed", to_topic("u"))
     first = router(same, before, exchange("gone"))
     for name in ("same", "changed", "gone", "same"):
         first.route(name, "")

@@ -177,8 +177,10 @@ def test_replica_rebalance_plan_for_a_random_cluster_leaves_nothing_for_a_second
     assert len({(move.group, move.source) for move in planned.moves}) == len(planned.moves), "a replica moves once"
     now = image
     for move in planned.moves:
-        before, now = now, step(now, move)
-        found, was = now.partition(move.group), before.partition(move.group)
+        before = now
+        now = step(now, move)
+        found = now.partition(move.group)
+        was = before.partition(move.group)
         assert found is not None
         assert was is not None
         assert crowding(now, found[1]) <= crowding(before, was[1]), "no rack gets more of a partition than another"

@@ -14,7 +14,8 @@ from raftmq.errors import PreconditionFailed
 from tests.support.messages import message
 from tests.support.metadata.decisions import POLICY, cluster, registration, replayed
 
-SOURCE, TARGET = NodeId(1), NodeId(4)
+SOURCE = NodeId(1)
+TARGET = NodeId(4)
 
 
 def partition(image: MetadataImage) -> PartitionRecord:

@@ -148,7 +148,8 @@ def test_metadata_events_round_trip(happened: list[Event]) -> None:
 
 
 def test_replica_rebalance_operation_is_encoded_as_add_node_so_that_older_releases_can_read_it() -> None:
-    no_node, no_group = NodeId(0), GroupId(0)
+    no_node = NodeId(0)
+    no_group = GroupId(0)
     started = OperationStarted(7, OperationKind.BALANCE, no_node, None, no_group, no_node, "", 0, 12, 1)
     body = encode([started])
     (stored,) = storage_pb2.MetadataRecord.FromString(body).events
@@ -156,7 +157,8 @@ def test_replica_rebalance_operation_is_encoded_as_add_node_so_that_older_releas
     assert decode(body, VERSION) == [started]
 
 
-ONE, TWO = ReplicaId(NodeId(1), StoreId(7)), ReplicaId(NodeId(2), StoreId(8))
+ONE = ReplicaId(NodeId(1), StoreId(7))
+TWO = ReplicaId(NodeId(2), StoreId(8))
 
 
 @pytest.mark.parametrize(

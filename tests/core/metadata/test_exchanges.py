@@ -120,7 +120,8 @@ def test_exchange_and_binding_count_limits_are_enforced(monkeypatch: pytest.Monk
 
 
 def test_bindings_keep_their_order_and_duplicates_are_ignored() -> None:
-    first, second = Binding(topic="orders", routing_key="b"), Binding(exchange="direct", routing_key="a")
+    first = Binding(topic="orders", routing_key="b")
+    second = Binding(exchange="direct", routing_key="a")
     image = bound(IMAGE, "topic", first, second)
     assert image.exchanges["topic"].bindings == (first, second)
     assert bind(image, "topic", first) == []
@@ -270,13 +271,15 @@ def test_metadata_on_exchanges_and_bindings_requires_the_cluster_version_that_ad
 
 @pytest.mark.parametrize("seed", range(10))
 def test_binding_indexes_and_router_stay_consistent_under_random_changes(seed: int) -> None:
-    rng, image = Random(seed), IMAGE
+    rng = Random(seed)
+    image = IMAGE
     router = Router(image.exchanges)
     for _ in range(400):
         name, other = rng.choices(["spare", "direct", "topic", "more"], k=2)
         key = "" if name == "spare" else rng.choice(["a", "a.b", "a.*", "#", "#.b"])
         binding = rng.choice([Binding("orders", "", key), Binding("audit", "", key), Binding("", other, key)])
-        kind, alternate = {"spare": FANOUT, "direct": DIRECT}.get(name, TOPIC), rng.choice(["", other])
+        kind = {"spare": FANOUT, "direct": DIRECT}.get(name, TOPIC)
+        alternate = rng.choice(["", other])
         with suppress(RaftmqError):
             if (chance := rng.random()) < 0.55:
                 image = bound(image, name, binding)

@@ -108,7 +108,8 @@ def test_cluster_version_rises_to_the_highest_that_all_nodes_support_and_never_f
 
 # -- the way back ------------------------------------------------------------------------------------------------------
 
-WEEK, DAY = 7 * 86_400_000, 86_400_000
+WEEK = 7 * 86_400_000
+DAY = 86_400_000
 WINDOWS = {NodeId(1): DAY, NodeId(2): WEEK}
 
 

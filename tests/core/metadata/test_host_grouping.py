@@ -200,7 +200,8 @@ def test_controller_quorum_plan_picks_at_most_one_voter_per_multi_process_host(
     before: set[int], after: set[int]
 ) -> None:
     image = cluster(4, 4, 4)
-    everyone, voters = frozenset(known.id for known in image.nodes.values()), frozenset(map(replica, before))
+    everyone = frozenset(known.id for known in image.nodes.values())
+    voters = frozenset(map(replica, before))
     membership = Membership(voters, learners=everyone - voters)
     planned = plan_voters(image, membership, everyone, {}).target or membership
     assert {voter.node for voter in planned.voters} == after

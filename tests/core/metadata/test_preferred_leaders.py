@@ -12,8 +12,12 @@ from raftmq.core.metadata.image import MetadataImage
 from raftmq.core.metadata.placement import Transfer, plan_transfers
 from raftmq.settings import TopicSettings
 
-G1, G2, G3 = GroupId(1), GroupId(2), GroupId(3)
-N1, N2, N3 = NodeId(1), NodeId(2), NodeId(3)
+G1 = GroupId(1)
+G2 = GroupId(2)
+G3 = GroupId(3)
+N1 = NodeId(1)
+N2 = NodeId(2)
+N3 = NodeId(3)
 ALL = (N1, N2, N3)
 OLD_ENOUGH = {N1: 30_000, N2: 30_000, N3: 30_000}
 
@@ -38,7 +42,8 @@ def cluster() -> MetadataImage:
 IMAGE = cluster()
 SKEWED = {G1: N1, G2: N1, G3: N1}
 IN_SYNC: dict[GroupId, Collection[NodeId]] = {G1: ALL, G2: ALL, G3: ALL}
-TO_2, TO_3 = Transfer(G2, N1, N2), Transfer(G3, N1, N3)
+TO_2 = Transfer(G2, N1, N2)
+TO_3 = Transfer(G3, N1, N3)
 
 
 def test_leadership_returns_to_the_preferred_replica() -> None:

@@ -114,7 +114,9 @@ def test_restored_metadata_equals_the_replayed_log(seed: int, monkeypatch: pytes
     """Seed 0 restarts after every event. Odd seeds make mappings forget which of their keys have changed."""
     if seed % 2:
         monkeypatch.setattr(immutable_maps, "REMEMBERED", 1)
-    rng, replaying, node = Random(seed), Node(), Node()
+    rng = Random(seed)
+    replaying = Node()
+    node = Node()
     for event in (*HISTORY, *LATER_EVENTS):
         replaying.apply(event)
         node.apply(event)
@@ -156,7 +158,8 @@ def test_metadata_snapshot_test_fixture_covers_every_event_type_and_every_metada
 
 def test_metadata_snapshot_encoding_matches_golden_checksums() -> None:
     """If this fails, rows that a release wrote may have another meaning now. New fields need a cluster version."""
-    node, digest = Node(), blake2b(digest_size=8)
+    node = Node()
+    digest = blake2b(digest_size=8)
     share_groups = [event for event in HISTORY if isinstance(event, ShareGroupSet)]  # since cluster version 15
     earlier = [event for event in HISTORY if event not in share_groups]
     *share_groups, idle = share_groups  # since cluster version 16

@@ -176,7 +176,8 @@ class TestCreateTopic:
         assert {replica.node for partition in event.partitions for replica in partition.replicas} == {1, 3}
 
     def test_topic_creation_needs_a_majority_of_its_replicas_up(self) -> None:
-        image, wish = THREE.replay(NodeFenced(NodeId(2))), CreateTopic("t", 1, leader=3)
+        image = THREE.replay(NodeFenced(NodeId(2)))
+        wish = CreateTopic("t", 1, leader=3)
         (event,) = topics.create_topic(image, wish, POLICY)
         assert isinstance(event, TopicCreated)
         first, *others = (replica.node for replica in event.partitions[0].replicas)

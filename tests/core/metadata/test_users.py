@@ -22,7 +22,8 @@ from raftmq.core.metadata.users import (
 )
 from raftmq.errors import AlreadyExists, InvalidArgument, NotFound
 
-FIRST, SECOND = make_verifiers("first"), make_verifiers("second")
+FIRST = make_verifiers("first")
+SECOND = make_verifiers("second")
 SECRET = b"of the cluster"
 
 

@@ -11,7 +11,8 @@ from raftmq.core.metadata.virtual_hosts import VirtualHostCreated
 from tests.support.metadata.decisions import replayed
 from tests.support.metadata.image import image_of
 
-READ, WRITE = Operation.READ.value, Operation.WRITE.value
+READ = Operation.READ.value
+WRITE = Operation.WRITE.value
 OF_TENANT = {
     Rule("ann", Resource.TOPIC, "live~*", READ),
     Rule("ann", Resource.TOPIC, "live~app_x*", deny=READ),

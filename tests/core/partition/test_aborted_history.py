@@ -25,7 +25,10 @@ def batch_of(producer: int) -> types_pb2.BatchHeader:
 
 @pytest.mark.parametrize("seed", range(20))
 def test_aborted_transaction_index_lookup_matches_a_linear_scan(seed: int) -> None:
-    rng, began, aborted, writers = Random(seed), {}, [], {}
+    rng = Random(seed)
+    began = {}
+    aborted = []
+    writers = {}
     for offset in range(300):
         [producer] = rng.choices([1, 2, 3, 4], [20, 10, 3, 1])
         if producer not in began or rng.random() < 0.5:
@@ -33,7 +36,8 @@ def test_aborted_transaction_index_lookup_matches_a_linear_scan(seed: int) -> No
             writers[offset] = producer
         elif (first := began.pop(producer)) is not None and rng.random() < 0.7:
             aborted.append(Aborted(producer, first, offset))
-    whole, start = history_of(aborted), rng.randrange(100)
+    whole = history_of(aborted)
+    start = rng.randrange(100)
     forgotten, history = whole.split(start)
     assert [*forgotten, *history] == list(whole) == aborted
     assert all(one.marker < start for one in forgotten)

@@ -31,7 +31,8 @@ def target(before: int, index: int, deletions_before: int = 0) -> CompactCommand
 def apply_command(log: Partition | QueuePartition, command: commands.PartitionCommand) -> CompactCommand | None:
     """Apply the command, and return the compaction target afterwards."""
     builder = log.log if isinstance(log, QueuePartition) else log
-    body, version = commands.encode(command), commands.version_of(command)
+    body = commands.encode(command)
+    version = commands.version_of(command)
     log.machine.apply(builder.entry(EntryKind.COMMAND, inline=body, version=version))
     return log.machine.compaction_target
 
@@ -124,7 +125,9 @@ def test_compaction_stops_at_unacked_records_and_queue_groups_start_after_compac
 def test_compaction_keeps_a_bounded_history_of_run_times_and_never_expires_tombstones_early() -> None:
     rng = Random(5)
     for _ in range(50):
-        present, asked, wall_ms = None, list[CompactionPoint](), 0
+        present = None
+        asked = list[CompactionPoint]()
+        wall_ms = 0
         retention_ms = rng.randint(0, 5_000)
         before = 0
         for number in range(60):

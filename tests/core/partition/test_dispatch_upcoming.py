@@ -10,7 +10,8 @@ pytestmark = pytest.mark.extended
 @pytest.mark.parametrize("is_fair", [False, True])
 def test_queue_dispatcher_previews_ready_records_in_the_order_it_delivers_them(is_fair: bool) -> None:
     for seed in range(50):
-        rng, dispatch = Random(seed), Dispatch(is_fair)
+        rng = Random(seed)
+        dispatch = Dispatch(is_fair)
         for offset in rng.sample(range(10_000), 60):
             dispatch.add(offset, rng.choice((0, 0, 1, 5)), rng.randrange(8))
         dispatch.take(rng.randrange(40))

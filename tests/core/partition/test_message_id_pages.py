@@ -31,7 +31,8 @@ class Pair:
 
     def __init__(self, window: Window = WIDE, producer_expiry_ms: int = 1_000) -> None:
         self.log = LogBuilder()
-        self.plain, self.paged = PartitionMachine(producer_expiry_ms), PartitionMachine(producer_expiry_ms)
+        self.plain = PartitionMachine(producer_expiry_ms)
+        self.paged = PartitionMachine(producer_expiry_ms)
         self.disk: dict[tuple[StateKind, bytes], bytes] = {}
         self.apply(self.log.command(commands.WindowCommand(window)))
 
@@ -71,9 +72,12 @@ def numbered(first: int, end: int) -> list[str]:
 
 @pytest.mark.parametrize("seed", range(6))
 def test_message_id_deduplication_is_the_same_with_paged_and_unpaged_storage(seed: int) -> None:
-    rng, pair, known = Random(seed), Pair(), numbered(0, 3_000)
+    rng = Random(seed)
+    pair = Pair()
+    known = numbered(0, 3_000)
     for step in range(120):
-        elapsed, sample = rng.choice([0, 0, 1, 30]), rng.sample(known, rng.choice([1, 20, 400]))
+        elapsed = rng.choice([0, 0, 1, 30])
+        sample = rng.sample(known, rng.choice([1, 20, 400]))
         new = [one for one in sample if pair.plain.message_ids.original(one, pair.log.tick + elapsed) is None]
         match rng.randrange(12):
             case 0:

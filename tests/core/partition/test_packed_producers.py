@@ -24,7 +24,10 @@ def test_keeping_idle_producers_serialized_in_memory_does_not_change_partition_s
 ) -> None:
     monkeypatch.setattr(producer_state, "EXPIRED_MAX", 2)
     monkeypatch.setattr(producer_state, "_AT_ONCE", 3)
-    rng, log, packing, plain = Random(seed), LogBuilder(), PartitionMachine(), PartitionMachine()
+    rng = Random(seed)
+    log = LogBuilder()
+    packing = PartitionMachine()
+    plain = PartitionMachine()
     packing.is_paged = plain.is_paged = bool(seed % 2)
     for _ in range(300):
         producer = ProducerId(rng.randint(1, 20))
@@ -57,7 +60,9 @@ def test_idle_producer_with_an_open_transaction_expires_only_after_it_commits() 
 
 
 def test_idle_producers_use_little_memory_and_report_it() -> None:
-    count, log, machine = 3_000, LogBuilder(), PartitionMachine()
+    count = 3_000
+    log = LogBuilder()
+    machine = PartitionMachine()
     entries = [log.data(producer=(2**40 + number, 0, 0), elapsed=1) for number in range(count)]
     tracemalloc.start()
     try:
@@ -77,7 +82,9 @@ def test_idle_producers_use_little_memory_and_report_it() -> None:
 def test_paging_through_producers_reflects_new_and_expired_ones_without_sorting_for_each_page(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    log, machine, sorts = LogBuilder(), PartitionMachine(), []
+    log = LogBuilder()
+    machine = PartitionMachine()
+    sorts = []
     for producer in range(2, 42, 2):
         machine.apply(log.data(producer=(producer, 0, 0)))
     monkeypatch.setattr(producer_state, "sorted", lambda ids: sorts.append(1) or sorted(ids), raising=False)

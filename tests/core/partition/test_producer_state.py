@@ -73,7 +73,8 @@ def test_unknown_producer_may_start_at_a_nonzero_sequence_only_with_the_resume_f
 
 @pytest.mark.parametrize("sequencing", [Sequencing.WRAPPING, Sequencing.RESUMING])
 def test_kafka_producer_sequences_wrap_around(sequencing: Sequencing) -> None:
-    last, following = Batch(SEQUENCES - 2, 5, sequencing=sequencing), Batch(3, sequencing=sequencing)
+    last = Batch(SEQUENCES - 2, 5, sequencing=sequencing)
+    following = Batch(3, sequencing=sequencing)
     assert decide(state_of(last), following) == APPEND
     state = state_of(last, following)
     assert [decide(state, batch) for batch in (last, following)] == [Duplicate(known) for known in state.batches]

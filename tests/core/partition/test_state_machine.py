@@ -40,7 +40,8 @@ def test_a_new_partition_is_empty() -> None:
 
 
 def test_only_data_entries_advance_the_next_offset() -> None:
-    log, machine = LogBuilder(), PartitionMachine()
+    log = LogBuilder()
+    machine = PartitionMachine()
     for entry, next_offset in ((log.entry(EntryKind.NOOP), 0), (log.data(3), 3), (log.data(2), 5)):
         assert machine.apply(entry) == ()
         assert machine.next_offset == next_offset
@@ -59,7 +60,8 @@ def test_partition_advances_its_next_offset_from_an_entry_header_without_the_pay
 
 @pytest.mark.quick
 def test_trim_advances_the_log_start_but_not_past_the_committed_end() -> None:
-    log, machine = LogBuilder(), PartitionMachine()
+    log = LogBuilder()
+    machine = PartitionMachine()
     machine.apply(log.data(10))
     starts = []
     for wanted in (4, 2, 0, 7, 11):
@@ -70,7 +72,8 @@ def test_trim_advances_the_log_start_but_not_past_the_committed_end() -> None:
 
 
 def test_raft_log_start_never_moves_back_or_beyond_the_index_of_the_entry_that_trims_the_log() -> None:
-    log, machine = LogBuilder(), PartitionMachine()
+    log = LogBuilder()
+    machine = PartitionMachine()
     machine.apply(log.data(10))
     assert machine.raft_start == 1
     starts = []
@@ -85,7 +88,8 @@ def test_raft_log_start_never_moves_back_or_beyond_the_index_of_the_entry_that_t
 
 @pytest.mark.quick
 def test_noop_log_entry_advances_partition_time_and_expires_idle_producers() -> None:
-    log, machine = LogBuilder(), PartitionMachine(EXPIRY_MS)
+    log = LogBuilder()
+    machine = PartitionMachine(EXPIRY_MS)
     machine.apply(log.data(1, producer=(1, 0, 0)))
     machine.apply(log.command(commands.TickCommand(), elapsed=EXPIRY_MS - 1))
     assert len(machine.producers) == 1
@@ -102,7 +106,8 @@ def test_noop_log_entry_advances_partition_time_and_expires_idle_producers() -> 
 
 
 def test_expired_producer_can_restart_at_sequence_zero() -> None:
-    log, machine = LogBuilder(), PartitionMachine(EXPIRY_MS)
+    log = LogBuilder()
+    machine = PartitionMachine(EXPIRY_MS)
     machine.apply(log.data(2, producer=(1, 5, 0)))
     machine.apply(log.data(2, producer=(1, 0, 0), elapsed=EXPIRY_MS))
     ((_, state),) = machine.producers
@@ -112,7 +117,8 @@ def test_expired_producer_can_restart_at_sequence_zero() -> None:
 
 
 def test_partition_state_changes_are_handed_to_storage_only_once_and_sorted_by_key() -> None:
-    log, machine = LogBuilder(), PartitionMachine()
+    log = LogBuilder()
+    machine = PartitionMachine()
     for producer in (300, 2, 1):
         machine.apply(log.data(1, producer=(producer, 0, 0)))
     keys = [(kind, key) for kind, key, _ in machine.take_rows()]
@@ -141,7 +147,9 @@ entry_steps = st.one_of(
 
 def build_log(steps: list[tuple[Any, ...]]) -> list[LogEntry]:
     """The log of a leader that asks its table before it proposes."""
-    log, leader, entries = LogBuilder(), PartitionMachine(EXPIRY_MS), []
+    log = LogBuilder()
+    leader = PartitionMachine(EXPIRY_MS)
+    entries = []
     for step in steps:
         match step:
             case ("data", count, elapsed, producer, epoch):
@@ -195,7 +203,8 @@ def test_partition_restored_at_any_point_equals_a_full_replay(
     steps: list[tuple[Any, ...]], writes: set[int], crashes: set[int]
 ) -> None:
     entries = build_log(steps)
-    straight, restarted = PartitionMachine(EXPIRY_MS), PartitionMachine(EXPIRY_MS)
+    straight = PartitionMachine(EXPIRY_MS)
+    restarted = PartitionMachine(EXPIRY_MS)
     for entry in entries:
         straight.apply(entry)
     disk: dict[tuple[StateKind, bytes], bytes] = {}
@@ -227,7 +236,9 @@ def write(disk: dict[tuple[StateKind, bytes], bytes], machine: PartitionMachine)
 
 
 def test_partition_restored_from_storage_has_the_same_state_and_no_pending_writes() -> None:
-    log, machine, restarted = LogBuilder(), PartitionMachine(), PartitionMachine()
+    log = LogBuilder()
+    machine = PartitionMachine()
+    restarted = PartitionMachine()
     machine.apply(log.data(1, producer=(1, 0, 0)))
     restarted.restore((kind, key, value) for kind, key, value in machine.take_rows() if value is not None)
     assert state_of(restarted) == state_of(machine)
@@ -235,7 +246,8 @@ def test_partition_restored_from_storage_has_the_same_state_and_no_pending_write
 
 
 def test_applying_a_partition_log_entry_twice_or_after_a_gap_fails_an_assertion() -> None:
-    log, machine = LogBuilder(), PartitionMachine()
+    log = LogBuilder()
+    machine = PartitionMachine()
     entry = log.data()
     machine.apply(entry)
     with pytest.raises(AssertionError):
@@ -276,7 +288,8 @@ def header(**fields: Any) -> bytes:
 def test_applying_an_invalid_log_entry_raises_and_leaves_the_partition_unchanged(
     kind: EntryKind, overrides: dict[str, Any], reason: str
 ) -> None:
-    log, machine = LogBuilder(), PartitionMachine()
+    log = LogBuilder()
+    machine = PartitionMachine()
     machine.apply(log.data(5, elapsed=10, producer=(1, 0, 0)))
     before = state_of(machine)
     machine.take_rows()
@@ -302,7 +315,8 @@ def test_applying_an_invalid_log_entry_raises_and_leaves_the_partition_unchanged
 def test_applying_a_duplicate_fenced_or_out_of_order_batch_raises_and_changes_nothing(
     producer: tuple[int, int, int], reason
 ) -> None:
-    log, machine = LogBuilder(), PartitionMachine()
+    log = LogBuilder()
+    machine = PartitionMachine()
     machine.apply(log.data(5, producer=(1, 3, 0)))
     before = state_of(machine)
     count = 5 if producer[2] == 0 else 1
@@ -312,7 +326,8 @@ def test_applying_a_duplicate_fenced_or_out_of_order_batch_raises_and_changes_no
 
 
 def test_deduplication_ids_are_stored_in_log_order_and_deleted_when_the_window_shrinks() -> None:
-    log, machine = LogBuilder(), PartitionMachine()
+    log = LogBuilder()
+    machine = PartitionMachine()
     for message_id in "ba":
         machine.apply(log.data(2, message_id=message_id))
     keys = [(kind, key) for kind, key, _ in machine.take_rows()]
@@ -327,7 +342,8 @@ def test_deduplication_ids_are_stored_in_log_order_and_deleted_when_the_window_s
 
 
 def test_applying_a_log_entry_with_a_duplicate_message_id_raises_unless_the_id_expired() -> None:
-    log, machine = LogBuilder(), PartitionMachine()
+    log = LogBuilder()
+    machine = PartitionMachine()
     machine.apply(log.data(1, message_id="a"))
     before = state_of(machine)
     again = log.data(1, message_id="a")
@@ -345,7 +361,8 @@ def test_applying_a_log_entry_with_a_duplicate_message_id_raises_unless_the_id_e
 
 
 def test_restoring_a_partition_from_incomplete_or_malformed_stored_state_raises_corrupt_state() -> None:
-    log, machine = LogBuilder(), PartitionMachine()
+    log = LogBuilder()
+    machine = PartitionMachine()
     machine.apply(log.data(1, producer=(1, 0, 0)))
     (_, key, applied), (_, producer_key, producer) = machine.take_rows()
     assert applied is not None

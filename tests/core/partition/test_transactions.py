@@ -133,8 +133,10 @@ def test_transaction_marker_not_yet_committed_by_raft_already_fences_late_batche
 def test_readers_see_only_committed_records_in_order_under_random_transactions_and_restarts(seed: int) -> None:
     """Three producers write transactions between plain records. A machine that is restored from its rows at any point
     behaves like one that never stopped, and readers see the committed records in order."""
-    rng, log = Random(seed), Partition()
-    epochs, opened = dict.fromkeys((SHOP, TILL, ProducerId(9)), 0), dict[ProducerId, list[int]]()
+    rng = Random(seed)
+    log = Partition()
+    epochs = dict.fromkeys((SHOP, TILL, ProducerId(9)), 0)
+    opened = dict[ProducerId, list[int]]()
     committed: list[int] = []
     stable = Offset(0)
     for _ in range(120):

@@ -95,7 +95,8 @@ class Disk:
         term = self.term_at(start - 1)
         assert term is not None
         del self.entries[: start - self.start]
-        self.start, self.start_term = start, term
+        self.start = start
+        self.start_term = term
 
     def restored(self) -> InitialState:
         runs = [(term, next(run).index) for term, run in groupby(self.entries, key=lambda entry: entry.term)]
@@ -223,7 +224,8 @@ class Host:
 
     def sync(self, count: int | None = None) -> None:
         """Make the oldest `count` batches durable (default: all), and do what waited for it."""
-        batches, self.unsynced = self.unsynced[:count], self.unsynced[count:] if count is not None else []
+        batches = self.unsynced[:count]
+        self.unsynced = self.unsynced[count:] if count is not None else []
         for batch in batches:
             self.synced.write(batch.ready)
             self.synced.applied = max(self.synced.applied, min(batch.applied, self.synced.last))
@@ -441,11 +443,13 @@ class Solo:
     @staticmethod
     def appends_up_to(leader: Host, follower: Host, last: int) -> list[Message]:
         """What `leader` may send `follower` when a frame ends after entry `last`."""
-        log, begin = leader.written, follower.written.last
+        log = leader.written
+        begin = follower.written.last
         entries = tuple(log.entry(index) for index in range(begin + 1, last + 1))
         before = log.term_at(begin)
         assert before is not None
-        term, commit = leader.node.term, leader.node.commit_index
+        term = leader.node.term
+        commit = leader.node.commit_index
         return [AppendEntries(leader.me, follower.me, term, begin, before, entries, commit)]
 
     # -- messages from peers -------------------------------------------------------------------------------------

@@ -205,7 +205,8 @@ class Script:
 
 def play(text: str) -> str:
     """The script again, with the output that its commands have now."""
-    script, out = Script(), []
+    script = Script()
+    out = []
     for line in text.splitlines():
         if line.startswith("    "):
             continue

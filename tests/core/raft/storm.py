@@ -66,7 +66,8 @@ class Invariants:
         self._readies.pop(number, None)
 
     def _check_terms_and_votes(self, number: int, host: Host) -> None:
-        node, state = host.node, host.synced.hard_state
+        node = host.node
+        state = host.synced.hard_state
         if state.vote is not None:
             vote = self.votes.setdefault((number, state.term), state.vote)
             assert vote == state.vote, f"{number} voted for {vote} and {state.vote} in term {state.term}"
@@ -159,7 +160,8 @@ class RandomFaultRun:
         """Where both directions work and both replicas follow the same leader in the same term."""
         for a in self.up():
             for b in self.up():
-                one, other = self.cluster[a], self.cluster[b]
+                one = self.cluster[a]
+                other = self.cluster[b]
                 agreed = (one.term, one.leader) == (other.term, other.leader) and one.leader is not None
                 if a != b and agreed and not {(a, b), (b, a)} & self.cut:
                     self.contacts[a, b] = (one.term, self.cluster.now)

@@ -577,7 +577,8 @@ def malformed_message(rng: Random) -> Message:
     def term() -> Term:
         return Term(rng.choice(number))
 
-    source, target = replica(rng.randint(1, 5)), replica(rng.choice((1, 1, 1, 2)))
+    source = replica(rng.randint(1, 5))
+    target = replica(rng.choice((1, 1, 1, 2)))
     config: Membership | None = rng.choice([None, members(1, 2), members()])
     entries = tuple(
         Entry(index(), term(), rng.choice(list(EntryKind)), None, rng.choice((-1, 0, 9)), config)

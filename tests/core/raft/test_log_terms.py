@@ -19,7 +19,8 @@ class Model:
 
     def __init__(self) -> None:
         self.terms: dict[int, int] = {}
-        self.start, self.start_term = 1, 0
+        self.start = 1
+        self.start_term = 0
 
     @property
     def last(self) -> int:
@@ -42,7 +43,8 @@ STEPS = st.lists(
 
 
 def play(steps: list[tuple[str, int]]) -> tuple[LogTerms, Model]:
-    log, model = LogTerms(), Model()
+    log = LogTerms()
+    model = Model()
     for verb, number in steps:
         if verb == "append":
             term = Term(log.last_term + (number == 0) * 2)
@@ -58,7 +60,8 @@ def play(steps: list[tuple[str, int]]) -> tuple[LogTerms, Model]:
             assert before is not None
             log.compact(LogIndex(start))
             model.terms = {index: term for index, term in model.terms.items() if index >= start}
-            model.start, model.start_term = start, before
+            model.start = start
+            model.start_term = before
         elif verb == "reset" and number == 0:
             log.reset(LogIndex(log.last + 3), Term(log.last_term + 1))
             model.start, model.start_term, model.terms = model.last + 4, int(log.start_term), {}
@@ -110,16 +113,19 @@ def test_conflict_hints_find_the_common_prefix_in_one_probe_per_term(
 ) -> None:
     """Leader and follower exchange hints; the number of exchanges is bounded by the terms, not the entries."""
     shared = [1] * common
-    leader, follower = LogTerms(), LogTerms()
+    leader = LogTerms()
+    follower = LogTerms()
     for log, terms in ((leader, shared + mine), (follower, shared + [t + 1 for t in theirs])):
         for term in terms:
             log.append(LogIndex(log.last + 1), Term(term))
-    prev, probes = leader.last, 0
+    prev = leader.last
+    probes = 0
     while not follower.matches(prev, leader.term_at(prev) or Term(0)):
         hint, hint_term = follower.conflict_hint(prev, leader.term_at(prev) or Term(0))
         agreed, _ = leader.conflict_hint(hint, hint_term)
         assert agreed < prev
-        prev, probes = agreed, probes + 1
+        prev = agreed
+        probes = probes + 1
     assert prev >= common
     assert probes <= len({*mine}) + len({*theirs}) + 1
 

@@ -13,7 +13,8 @@ from raftmq.core.raft.progress import Progress, ProgressState, RetryTimes
 pytestmark = pytest.mark.extended
 
 CONFIG = RaftConfig(1000, 100, max_inflight_messages=3, max_inflight_bytes=30)
-LAST, COMMIT = LogIndex(20), LogIndex(10)
+LAST = LogIndex(20)
+COMMIT = LogIndex(10)
 
 
 def probing(next_index: int = 11) -> Progress:
@@ -31,7 +32,8 @@ def replicating(match: int = 10) -> Progress:
 
 
 def test_replication_window_is_full_at_max_inflight_entries() -> None:
-    progress, last = replicating(), LogIndex(10_000)
+    progress = replicating()
+    last = LogIndex(10_000)
     progress.sent(LogIndex(10 + CONFIG.max_inflight_entries), 1, COMMIT, Tick(0))
     assert not progress.may_send(last, COMMIT, Tick(0))
     progress.accepted(LogIndex(11), LogIndex(1), Tick(0))
@@ -52,7 +54,8 @@ def test_replication_probe_is_not_repeated_before_its_retry_time() -> None:
 
 def test_probes_of_a_silent_follower_back_off_exponentially() -> None:
     progress = probing()
-    now, waits = 0, []
+    now = 0
+    waits = []
     for _ in range(6):
         progress.sent(LogIndex(10), 0, COMMIT, Tick(now))
         at = progress.retry_at(COMMIT)
@@ -99,7 +102,8 @@ def stalled() -> Progress:
 
 @pytest.mark.quick
 def test_raft_leader_sends_an_empty_append_when_in_flight_appends_stay_unanswered() -> None:
-    progress, checks = stalled(), []
+    progress = stalled()
+    checks = []
     for _ in range(3):
         at = progress.retry_at(COMMIT)
         assert at is not None
@@ -156,7 +160,9 @@ EVENTS = st.lists(
 @settings(max_examples=200, deadline=None)
 @given(EVENTS)
 def test_follower_progress_invariants_hold_under_random_events(events: list[tuple[str, int]]) -> None:
-    progress, now, match = probing(), 0, 0
+    progress = probing()
+    now = 0
+    match = 0
     for verb, number in events:
         if verb == "send" and progress.may_send(LAST, COMMIT, Tick(0)):
             end = min(LAST, progress.next_index + number % 3) if progress.wants_entries else progress.next_index - 1
@@ -189,7 +195,8 @@ def test_follower_progress_invariants_hold_under_random_events(events: list[tupl
 def test_leader_always_schedules_a_retry_when_replication_to_a_lagging_follower_is_paused(
     events: list[tuple[str, int]],
 ) -> None:
-    progress, now = probing(), 0
+    progress = probing()
+    now = 0
     for verb, number in events:
         if verb == "send" and progress.may_send(LAST, COMMIT, Tick(0)):
             progress.sent(LogIndex(progress.next_index - (not progress.wants_entries)), 12, COMMIT, Tick(now))

@@ -65,7 +65,8 @@ def test_stale_reply_of_a_readded_replica_does_not_count_towards_a_commit() -> N
 
 def test_readded_replica_catches_up_by_snapshot_despite_stale_replies() -> None:
     cluster, held = moved_away_and_back()
-    leader, host = cluster[1], cluster.hosts[1]
+    leader = cluster[1]
+    host = cluster.hosts[1]
     host.compact(LogIndex(4))
     orders: list[InstallSnapshot] = []
     for _ in range(40):

@@ -47,7 +47,8 @@ def test_cluster_recovers_when_a_new_member_leads_and_sends_a_snapshot() -> None
 
 
 def test_random_fault_run_is_deterministic_for_a_seed() -> None:
-    one, other = weather(7), weather(7)
+    one = weather(7)
+    other = weather(7)
     assert one.cluster.network == other.cluster.network
     assert [node.status() for node in one.cluster] == [node.status() for node in other.cluster]
 
@@ -115,7 +116,8 @@ def test_raft_fault_simulation_catches_a_follower_that_truncates_entries_without
 
     def eager(follower: Follower, message: AppendEntries) -> None:
         original(follower, message)
-        core, end = follower.core, LogIndex(message.prev_index + len(message.entries))
+        core = follower.core
+        end = LogIndex(message.prev_index + len(message.entries))
         if message.entries and core.commit_index <= end < core.log.last:
             core.truncate(LogIndex(end + 1))
 

@@ -69,7 +69,8 @@ class World:
         cluster = self.cluster
         state = []
         for number, host in cluster.hosts.items():
-            node, disk = host.node, host.written
+            node = host.node
+            disk = host.written
             log = [(entry.index, entry.term) for entry in disk.entries]
             peers = [(str(peer), str(status)) for peer, status in sorted(node.status().peers.items())]
             memberships = [(index, str(membership)) for index, membership in disk.memberships]
@@ -112,7 +113,8 @@ class World:
     def _decided(self, leader: Host) -> None:
         """What is committed is durable on a quorum of the configuration that was in force there. By the time it is
         looked at, the leader may have gone on to the next one."""
-        commit, log = leader.node.commit_index, leader.written
+        commit = leader.node.commit_index
+        log = leader.written
         memberships = [membership for index, membership in log.memberships if index <= commit]
         hosts = self.cluster.hosts.values()
         holders = frozenset(
@@ -158,7 +160,8 @@ def start(first: Membership, *targets: Membership, budget: Budget) -> World:
     truth = Invariants(cluster)
     for host in cluster.hosts.values():
         host.rng = FixedRandom()  # type: ignore[assignment]
-        host.send, host.on_commit = Sender(cluster, truth, host), truth.on_commit
+        host.send = Sender(cluster, truth, host)
+        host.on_commit = truth.on_commit
         host.start(cluster.now)
     cluster.elect(1)
     cluster.propose("before")

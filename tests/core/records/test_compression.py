@@ -20,7 +20,8 @@ from tests.support.messages import message
 pytestmark = pytest.mark.extended
 
 MIB = 1024 * 1024
-ZSTD, LZ4 = types_pb2.CODEC_ZSTD, types_pb2.CODEC_LZ4
+ZSTD = types_pb2.CODEC_ZSTD
+LZ4 = types_pb2.CODEC_LZ4
 CODECS = pytest.mark.parametrize("codec", [ZSTD, LZ4])
 
 
@@ -41,7 +42,8 @@ def many_records(count: int = 500) -> list[types_pb2.Record]:
 @CODECS
 def test_compressed_batch_passes_validation_and_round_trips(codec: types_pb2.Codec.ValueType) -> None:
     records = many_records()
-    plain, batch = make_batch(records), make_batch(records, codec=codec)
+    plain = make_batch(records)
+    batch = make_batch(records, codec=codec)
     assert len(batch.records) < len(plain.records) / 3
     assert (batch.header.codec, batch.header.raw_size, batch.header.count) == (codec, len(plain.records), 500)
     checked = check_batch(batch, max_batch_bytes=MIB)
@@ -91,7 +93,9 @@ def frames(draw: st.DrawFn) -> tuple[types_pb2.Codec.ValueType, bytes, bytes]:
     """Codec, content and one frame, as a writer in any language may end its blocks and choose its options."""
     pieces = draw(st.lists(st.binary(max_size=300) | st.integers(0, 200_000).map(bytes), min_size=1, max_size=6))
     raw = b"".join(pieces) or b"x"
-    checksum, sized, flushed = draw(st.booleans()), draw(st.booleans()), draw(st.booleans())
+    checksum = draw(st.booleans())
+    sized = draw(st.booleans())
+    flushed = draw(st.booleans())
     if draw(st.booleans()):
         compressor = zstandard.ZstdCompressor(write_checksum=checksum, write_content_size=sized)
         stream = compressor.compressobj(size=len(raw) if sized else -1)
@@ -124,7 +128,8 @@ def test_broker_accepts_exactly_one_complete_compressed_frame(
 
 
 def test_compressed_frame_with_too_many_blocks_is_rejected() -> None:
-    header, empty_block = compress(ZSTD, b"x")[:6], bytes(3)
+    header = compress(ZSTD, b"x")[:6]
+    empty_block = bytes(3)
     with pytest.raises(CorruptBatch, match=message("are-not-whole-frame", blocks_max="65536")):
         check_frame(ZSTD, header + empty_block * (BLOCKS_MAX + 1), 1, "batch")
 

@@ -34,7 +34,8 @@ def test_varint_encoder_matches_protobuf(number: int) -> None:
 
 @given(st.lists(st.tuples(st.binary(max_size=200), st.binary(max_size=200)), max_size=5))
 def test_bulk_record_encoding_matches_encoding_one_by_one(pairs: list[tuple[bytes, bytes]]) -> None:
-    keys, values = [key for key, _ in pairs], [value for _, value in pairs]
+    keys = [key for key, _ in pairs]
+    values = [value for _, value in pairs]
     for key, value in pairs:
         assert encoded_size(len(key), len(value)) == len(encode_record(key, value))
         assert encoded_size(None, len(value)) == len(encode_record(None, value))

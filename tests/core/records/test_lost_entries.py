@@ -6,7 +6,8 @@ from itertools import product
 
 from raftmq.core.records.lost_entries import MissingRun, Permission, Prospect, permission_to_replace, prospect_of
 
-INDEXES, OFFSETS = range(10, 12), range(100, 105)
+INDEXES = range(10, 12)
+OFFSETS = range(100, 105)
 NOTHING = range(0)
 RUNS = [
     MissingRun(INDEXES, *facts)

@@ -166,13 +166,15 @@ def test_exhausted_epoch_rolls_over_to_a_new_producer_id() -> None:
 
 def test_coordinator_numbers_the_transactions_of_an_epoch_consecutively_across_restarts() -> None:
     """This holds in each epoch, and for a coordinator that has restarted or does not know the cluster's version yet."""
-    log, numbers = Log(), []
+    log = Log()
+    numbers = []
     known = log.begin()
     for keep, numbered in ((True, False), (True, True), (True, False), (True, True), (False, False), (True, True)):
         known = log.finish(log.end(log.enlist(known), commit=True, keep=keep, numbered=numbered))
         assert known.ended is not None
         numbers.append(known.ended.number)
-        rows, log.machine = log.machine.all_rows(), TransactionsMachine()
+        rows = log.machine.all_rows()
+        log.machine = TransactionsMachine()
         log.machine.restore(rows)
     assert numbers == [0, 1, 2, 3, 0, 1]
 
@@ -218,11 +220,13 @@ def test_transactional_id_expires_only_if_it_has_no_open_transaction_and_was_not
 @pytest.mark.parametrize("seed", range(10))
 def test_each_transaction_has_one_outcome_under_reordered_requests(seed: int) -> None:
     """Two producers share a transactional id and repeat their requests in any order, while replicas restart."""
-    rng, log = Random(seed), Log()
+    rng = Random(seed)
+    log = Log()
     seen = [log.begin()]
     fates: dict[tuple[int, int], bool] = {}
     for number in range(400):
-        known, before = rng.choice(seen[-4:]), log.machine.transactions["billing"]
+        known = rng.choice(seen[-4:])
+        before = log.machine.transactions["billing"]
         last = before.ended or before
         change: Change = rng.choice(
             [

@@ -30,7 +30,8 @@ def go_library() -> Path:
 @pytest.fixture(scope="session")
 def typescript_library(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A copy of the library that is built, and packed as raftmq-client.tgz."""
-    npm, place = tool("npm"), tmp_path_factory.mktemp("library") / "typescript"
+    npm = tool("npm")
+    place = tmp_path_factory.mktemp("library") / "typescript"
     shutil.copytree(LIBRARIES / "typescript", place, ignore=shutil.ignore_patterns("node_modules", "dist", "*.tgz"))
     fetch_or_skip([npm, "ci", "--ignore-scripts", *NPM_OPTIONS], place)
     run_build([npm, "pack", "--silent"], place)
@@ -51,8 +52,11 @@ def typescript_5(tmp_path_factory: pytest.TempPathFactory) -> Path:
 @pytest.fixture(scope="session")
 def go_examples(go_library: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The Go examples' executables, built in a new module that gets the library from a Git URL with ``go get``."""
-    go, git, directory = tool("go"), tool("git"), tmp_path_factory.mktemp("go")
-    repository, project = directory / "repository", copy_client("go", directory)
+    go = tool("go")
+    git = tool("git")
+    directory = tmp_path_factory.mktemp("go")
+    repository = directory / "repository"
+    project = copy_client("go", directory)
     shutil.copytree(go_library, repository / "clients" / "go")
     # With a fixed date, the same sources are the same version in the module cache.
     author = {"NAME": "test", "EMAIL": "test@example.com", "DATE": "2026-01-01T00:00:00Z"}
@@ -75,7 +79,8 @@ def go_examples(go_library: Path, tmp_path_factory: pytest.TempPathFactory) -> P
 
 
 def _with_packed_library(language: str, library: Path, directory: Path) -> Path:
-    npm, project = tool("npm"), copy_client(language, directory)
+    npm = tool("npm")
+    project = copy_client(language, directory)
     run_build([npm, "pkg", "delete", "dependencies"], project)
     run_build([npm, "install", "--ignore-scripts", *NPM_OPTIONS, str(library / "raftmq-client.tgz")], project)
     return project

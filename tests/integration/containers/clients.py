@@ -111,7 +111,8 @@ def use_console(settings: Settings) -> None:
     browser = urllib.request.build_opener(tls, urllib.request.HTTPCookieProcessor())
 
     def post(path: str, **fields: str) -> dict[str, object]:
-        url, headers = f"{settings.scheme}://{settings.console}/api/{path}", {"Content-Type": "application/json"}
+        url = f"{settings.scheme}://{settings.console}/api/{path}"
+        headers = {"Content-Type": "application/json"}
         request = urllib.request.Request(url, json.dumps(fields).encode(), headers)
         answer: dict[str, object] = json.load(browser.open(request))
         return answer

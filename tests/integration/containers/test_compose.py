@@ -70,7 +70,8 @@ def test_compose_cluster_serves_internal_and_external_clients_with_a_node_down(t
         processes = [node.start(SERVICES[name].get("command")) for name, node in zip(NODES, nodes, strict=True)]
         wait_until(lambda: all(node.has_applied_definitions() for node in nodes), tmp_path)
         wait_until(lambda: all(node.execute(*health_check).returncode == 0 for node in nodes), tmp_path)
-        key, runs = runtime.create_access_key(nodes[0]), list[str]()
+        key = runtime.create_access_key(nodes[0])
+        runs = list[str]()
 
         def use(node: int) -> None:
             for host in (inside, outside):

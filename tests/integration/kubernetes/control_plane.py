@@ -20,7 +20,8 @@ from tests.integration.hosts import Host, why_missing
 PROGRAMS = ("etcd", "kube-apiserver", "kube-controller-manager", "kube-scheduler", "kubectl", "helm", "openssl")
 GATEWAY = "10.244.0.1"
 """The address of the control plane in the pods' network."""
-API_PORT, KUBELET_PORT = 6443, 10250
+API_PORT = 6443
+KUBELET_PORT = 10250
 CONTROLLERS = (
     "statefulset,deployment,replicaset,job,disruption,endpointslice,garbagecollector,serviceaccount,root-ca-cert-publisher,"
     "persistentvolume-binder,pvc-protection"
@@ -38,7 +39,8 @@ class ControlPlane:
     """Every program runs in the network of `host`, with this control plane's kubeconfig, and reaches nothing else."""
 
     def __init__(self, host: Host, folder: Path) -> None:
-        self.host, self.folder = host, folder
+        self.host = host
+        self.folder = folder
         self._kubeconfig = f"--kubeconfig={folder / 'kubeconfig'}"
 
     def run(self, *command: str | Path, text: str = "", check: bool = True) -> subprocess.CompletedProcess[str]:
@@ -79,7 +81,8 @@ class ControlPlane:
 
 
 def _start_api_server(plane: ControlPlane) -> None:
-    folder, token = plane.folder, secrets.token_hex()
+    folder = plane.folder
+    token = secrets.token_hex()
     (folder / "tokens.csv").write_text(f"{token},admin,admin,system:masters\n")
     plane.host.run(
         f"cd {folder} && openssl req -x509 -newkey rsa:2048 -nodes -keyout api.key -out api.crt -subj /CN=kubernetes "

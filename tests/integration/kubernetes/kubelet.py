@@ -32,10 +32,14 @@ from urllib.error import HTTPError
 from urllib.request import Request, urlopen
 
 GATEWAY = sys.argv[1]
-HERE, BASE = Path.cwd(), "/api/v1/namespaces/default"
+HERE = Path.cwd()
+BASE = "/api/v1/namespaces/default"
 TOKEN = Path("tokens.csv").read_text().partition(",")[0]
-API_TLS, PROBE_TLS = ssl.create_default_context(cafile="api.crt"), ssl._create_unverified_context()
-POLL_S, RESTART_S, REFRESH_S = 0.5, 3, 5
+API_TLS = ssl.create_default_context(cafile="api.crt")
+PROBE_TLS = ssl._create_unverified_context()
+POLL_S = 0.5
+RESTART_S = 3
+REFRESH_S = 5
 A_RECORD = bytes.fromhex("c00c 0001 0001 00000001 0004")
 """The start of an answer: the name in the question, type A, class IN, one second to live, and four bytes of data."""
 _numbers = count(2)
@@ -168,7 +172,8 @@ class Pod(Thread):
         user = self.spec["securityContext"]
         steps = [f"hostname {self.name[:63]}", "mkdir -p /var/lib/raftmq", "cd /var/lib/raftmq"]
         for mount in container["volumeMounts"]:
-            source, target = self._sources[mount["name"]], mount["mountPath"]
+            source = self._sources[mount["name"]]
+            target = mount["mountPath"]
             steps.append(f"mkdir -p {target} && mount --bind {'-o ro' * mount.get('readOnly', 0)} {source} {target}")
         return [
             *("nsenter", f"--net=/run/netns/pod{self.number}", "unshare", "--mount", "--uts"),
@@ -184,7 +189,8 @@ class Pod(Thread):
 
     def _run_to_end(self, container: dict[str, Any]) -> bool:
         """Run a container as often as the restart policy says, and return whether it succeeded."""
-        is_main, policy = container in self.spec["containers"], self.spec["restartPolicy"]
+        is_main = container in self.spec["containers"]
+        policy = self.spec["restartPolicy"]
         while not self.deleted.is_set():
             has_succeeded = self._run_once(container) == 0
             if policy == "Never" or (has_succeeded and not (is_main and policy == "Always")):
@@ -195,7 +201,8 @@ class Pod(Thread):
 
     def _run_once(self, container: dict[str, Any]) -> int:
         variables = self._variables(container)
-        prefix, command = self._prefix(container, variables), container.get("command", ["raftmq"])
+        prefix = self._prefix(container, variables)
+        command = container.get("command", ["raftmq"])
         command = [expand(word, variables) for word in (*command, *container.get("args", ()))]
         Path(f"{self.name}.exec").write_text(json.dumps(prefix))
         print(now(), self.name, shlex.join(command))
@@ -268,11 +275,13 @@ class Dns(BaseRequestHandler):
 
     def handle(self) -> None:
         packet, connection = self.request
-        name, rest = [], packet[12:]
+        name = []
+        rest = packet[12:]
         while length := rest[0]:
             name.append(rest[1 : 1 + length].decode())
             rest = rest[1 + length :]
-        question, wants_ipv4 = packet[12 : len(packet) - len(rest) + 5], rest[1:3] == b"\x00\x01"
+        question = packet[12 : len(packet) - len(rest) + 5]
+        wants_ipv4 = rest[1:3] == b"\x00\x01"
         known = self.addresses.get(".".join(name).lower().removesuffix(".cluster.local"), [])
         records = [A_RECORD + socket.inet_aton(address) for address in known if wants_ipv4]
         header = struct.pack("!2sBBHH4x", packet, 0x85, 0x80 if known else 0x83, 1, len(records))
@@ -289,7 +298,8 @@ class Logs(BaseHTTPRequestHandler):
 
 
 def main() -> None:
-    logs, tls = ThreadingHTTPServer((GATEWAY, 10250), Logs), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    logs = ThreadingHTTPServer((GATEWAY, 10250), Logs)
+    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     tls.load_cert_chain("api.crt", "api.key")
     logs.socket = tls.wrap_socket(logs.socket, server_side=True)
     Thread(target=logs.serve_forever, daemon=True).start()

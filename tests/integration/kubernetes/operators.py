@@ -48,7 +48,8 @@ def issue_certificates(plane: ControlPlane) -> set[str]:
     issued = set()
     for spec in (one["spec"] for one in plane.get("certificates.cert-manager.io")["items"]):
         authority = plane.secret(plane.get("issuer", spec["issuerRef"]["name"])["spec"]["ca"]["secretName"])
-        key, now = ec.generate_private_key(ec.SECP256R1()), datetime.now(UTC)
+        key = ec.generate_private_key(ec.SECP256R1())
+        now = datetime.now(UTC)
         names = [*map(x509.DNSName, spec["dnsNames"]), *(x509.IPAddress(ip_address(ip)) for ip in spec["ipAddresses"])]
         builder = x509.CertificateBuilder(
             issuer_name=x509.load_pem_x509_certificate(authority["tls.crt"].encode()).subject,
@@ -73,7 +74,8 @@ def scrape(plane: ControlPlane, monitor: str) -> list[str]:
     """Return the metrics of each pod that a PodMonitor selects."""
     spec = plane.get("podmonitor", monitor)["spec"]
     (endpoint,) = spec["podMetricsEndpoints"]
-    tls, login = endpoint["tlsConfig"], endpoint["basicAuth"]
+    tls = endpoint["tlsConfig"]
+    login = endpoint["basicAuth"]
     references = (tls["ca"]["secret"], login["username"], login["password"])
     ca, user, password = (plane.secret(one["name"])[one["key"]] for one in references)
     selector = ",".join(f"{key}={value}" for key, value in spec["selector"]["matchLabels"].items())

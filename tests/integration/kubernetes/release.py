@@ -19,7 +19,8 @@ class Release:
     """The name must contain "raftmq", so that it is also the name of the StatefulSet."""
 
     def __init__(self, plane: ControlPlane, name: str) -> None:
-        self.plane, self.name = plane, name
+        self.plane = plane
+        self.name = name
 
     def install(
         self, *values: str, options: tuple[str, ...] = WAIT, check: bool = True

@@ -56,7 +56,8 @@ def test_helm_install_restores_a_backup_to_a_point_in_time_only_once(
     assert "new release" in original.upgrade(f"restore.url={URL}", check=False).stderr
     original.uninstall()
 
-    restored, values = Release(plane, "raftmq-restored"), (*bucket, f"restore.url={URL}", f"restore.at={at}")
+    restored = Release(plane, "raftmq-restored")
+    values = (*bucket, f"restore.url={URL}", f"restore.at={at}")
     plane.put_secret("tiered", {"id": "not for the backup"})
     key = "extraEnv[0].valueFrom.secretKeyRef"
     tiered = ("extraEnv[0].name=AWS_ACCESS_KEY_ID", f"{key}.name=tiered", f"{key}.key=id")
@@ -75,7 +76,8 @@ def test_helm_install_restores_a_backup_to_a_point_in_time_only_once(
 
 
 def test_restoring_a_backup_with_helm_hooks_disabled_leaves_the_pod_pending_and_logs_why(plane: ControlPlane) -> None:
-    release, log = Release(plane, "raftmq-unplanned"), plane.folder / "raftmq-unplanned-0.log"
+    release = Release(plane, "raftmq-unplanned")
+    log = plane.folder / "raftmq-unplanned-0.log"
     release.install("replicas=1", f"restore.url={URL}", options=("--no-hooks",))
     release.wait_until(lambda: log.exists() and "has no plan" in log.read_text())
     assert [pod["status"]["phase"] for pod in release.pods().values()] == ["Pending"]

@@ -99,7 +99,8 @@ def test_node_rebuilds_its_replicas_after_its_volume_is_replaced(release: Releas
 
 
 def test_helm_upgrade_renews_certificates_without_a_restart(release: Release) -> None:
-    pods, old = release.pod_ids(), served_certificates(release)
+    pods = release.pod_ids()
+    old = served_certificates(release)
     release.upgrade()
     release.wait_until(lambda: not served_certificates(release) & old)
     assert release.pod_ids() == pods

@@ -90,7 +90,8 @@ async def _cluster(call: Caller) -> None:
     await call(ApiKey.DESCRIBE_ACLS, 1, ErrorCode.SECURITY_DISABLED)
     await call(ApiKey.CREATE_ACLS, 1, ErrorCode.SECURITY_DISABLED, creations=[{}])
     await call(ApiKey.DELETE_ACLS, 1, ErrorCode.SECURITY_DISABLED, filters=[{}])
-    entity, rate = {"entity_type": "user", "entity_name": "loader"}, {"key": "producer_byte_rate", "value": 1e9}
+    entity = {"entity_type": "user", "entity_name": "loader"}
+    rate = {"key": "producer_byte_rate", "value": 1e9}
     await call(ApiKey.ALTER_CLIENT_QUOTAS, 0, entries=[{"entity": [entity], "ops": [rate]}])
     assert (await call(ApiKey.DESCRIBE_CLIENT_QUOTAS, 0)).entries
     credential = {"name": "loader", "mechanism": 2, "iterations": 4096, "salt": bytes(16), "salted_password": bytes(64)}

@@ -64,7 +64,8 @@ async def _queues(amazon: Amazon) -> None:
 
 async def _topics(amazon: Amazon) -> None:
     arn = await amazon.topic("sns")
-    topic, resource = {"TopicArn": arn}, {"ResourceArn": arn}
+    topic = {"TopicArn": arn}
+    resource = {"ResourceArn": arn}
     await amazon.list_topics()
     await amazon.set_topic_attributes(**topic, AttributeName="DisplayName", AttributeValue="Orders")
     await amazon.get_topic_attributes(**topic)

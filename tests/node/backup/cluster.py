@@ -86,7 +86,8 @@ class Running:
     """A ``job.Source`` for the original cluster. It calls ``before_log`` before reading each part of a log."""
 
     def __init__(self, world: World, metadata: MetadataWriter) -> None:
-        self.world, self.metadata = world, metadata
+        self.world = world
+        self.metadata = metadata
         self.before_log: Callable[[], None] = lambda: None
         self.states: list[int] = []
         """Nodes that were asked for a state."""
@@ -147,7 +148,8 @@ def _encoded(entries: Sequence[LogEntry]) -> bytes:
 
 def running() -> Running:
     """Three nodes with one partition, which takes records."""
-    world, metadata = World(), MetadataWriter()
+    world = World()
+    metadata = MetadataWriter()
     world.create_group()
     world.elect()
     for number in (1, 2, 3):

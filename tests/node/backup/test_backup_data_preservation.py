@@ -26,7 +26,8 @@ from tests.node.backup.transacting import JOBS, LEDGER, TransactingCluster, batc
 from tests.support.backup.backup import produce
 from tests.support.backup.bucket import MINUTE_MS, Bucket
 
-KEY, OTHER_KEY = Key(bytes(32)), Key(bytes(31) + b"\1")
+KEY = Key(bytes(32))
+OTHER_KEY = Key(bytes(31) + b"\1")
 
 
 def gap(first: int, last: int) -> LostRecords:
@@ -38,7 +39,8 @@ async def test_backup_expiry_keeps_a_damaged_old_backup_if_the_newer_one_lacks_r
     bucket: Bucket, monkeypatch, has_gap: bool
 ) -> None:
     backup = bucket.process(running(), keep_ms=1, full_every_ms=1)
-    old, new = await bucket.take(backup), await bucket.take(backup)
+    old = await bucket.take(backup)
+    new = await bucket.take(backup)
     bucket.store.objects[old.key] = b"damaged"
     monkeypatch.setattr(Expiry, "_check", AsyncMock(return_value=(gap(1, 2),) * has_gap))
     for _ in range(2):
@@ -127,7 +129,8 @@ async def test_running_backup_reports_a_chain_with_another_encryption_key_once(b
 
 
 async def test_backup_resumes_its_own_chain_despite_a_newer_one_with_another_encryption_key(bucket: Bucket) -> None:
-    production, staging = running(), running()
+    production = running()
+    staging = running()
     produce(production, b"paid")
     produce(staging, b"test")
     await bucket.take(bucket.process(production, key=KEY))

@@ -15,7 +15,8 @@ from raftmq.testing.sim.world.object_store import StoreFaults
 from tests.node.backup.cluster import running
 from tests.support.backup.bucket import MINUTE_MS, Bucket
 
-AGE, FAILURES = "raftmq_backup_restore_point_age_seconds", "raftmq_backup_failures_total"
+AGE = "raftmq_backup_restore_point_age_seconds"
+FAILURES = "raftmq_backup_failures_total"
 ALERTS = Path(__file__).parents[3] / "deploy/prometheus/alerts.yml"
 
 
@@ -24,7 +25,8 @@ def scrape(backup: ContinuousBackup) -> dict[str, float]:
 
 
 async def test_restore_point_age_grows_during_an_outage_and_resets_afterwards(bucket: Bucket) -> None:
-    backup, events = bucket.process(running()), asyncio.Queue[object]()
+    backup = bucket.process(running())
+    events = asyncio.Queue[object]()
     assert scrape(backup)[AGE] == math.inf
     await bucket.take(backup)
     bucket.now_ms += 10 * MINUTE_MS

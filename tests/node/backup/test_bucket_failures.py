@@ -32,7 +32,8 @@ pytestmark = pytest.mark.extended
 
 def forked() -> tuple[Running, Running]:
     """Return two clusters with equal logs."""
-    production, staging = running(), running()
+    production = running()
+    staging = running()
     for source in (production, staging):
         produce(source, b"shared")
     return production, staging
@@ -45,7 +46,8 @@ async def test_diverged_clusters_sharing_a_bucket_do_not_expire_each_others_back
 ) -> None:
     sources = dict(zip((b"paid", b"test"), forked(), strict=True))
     options = {"keep_ms": 1, "full_every_ms": full_every_ms}
-    backups, last = {value: bucket.process(source, **options) for value, source in sources.items()}, {}
+    backups = {value: bucket.process(source, **options) for value, source in sources.items()}
+    last = {}
     for backup in backups.values():
         await bucket.take(backup)
     assert bucket.problems == []
@@ -66,7 +68,8 @@ async def test_diverged_clusters_sharing_a_bucket_do_not_expire_each_others_back
 async def test_backup_retention_keeps_the_last_intact_backup_until_a_damaged_newer_one_is_replaced(
     bucket: Bucket,
 ) -> None:
-    source, objects = running(), bucket.store.objects
+    source = running()
+    objects = bucket.store.objects
     produce(source, Random(1).randbytes(2_000))
     old = await bucket.take(bucket.process(source))
     expired: list[str] = []
@@ -85,10 +88,15 @@ async def test_backup_retention_keeps_the_last_intact_backup_until_a_damaged_new
 
 
 async def test_a_backup_waits_through_an_outage_without_storing_anything_twice(bucket: Bucket) -> None:
-    source, store, loop, stored = running(), bucket.store, asyncio.get_running_loop(), list[str]()
+    source = running()
+    store = bucket.store
+    loop = asyncio.get_running_loop()
+    stored = list[str]()
     for seed in range(5):
         produce(source, Random(seed).randbytes(3_000))
-    backup, put, clock = bucket.process(source, pack_bytes=400), store.put, LoopClock()
+    backup = bucket.process(source, pack_bytes=400)
+    put = store.put
+    clock = LoopClock()
     backup.store, until = RetryingStore(store, bucket.problems.append), loop.time() + 600
 
     async def put_or_fail(key: str, data: bytes) -> None:
@@ -110,7 +118,8 @@ async def test_incremental_backup_does_not_upload_records_again_when_a_log_read_
     source = running()
     for seed in range(10):
         produce(source, Random(seed).randbytes(3_000))
-    backup, read_log = bucket.process(source), source.read_log
+    backup = bucket.process(source)
+    read_log = source.read_log
 
     async def fail_late(group_id: int, first: int, last: int) -> tuple[bytes, int]:
         if group_id and first > 9:
@@ -129,7 +138,9 @@ async def test_incremental_backup_lists_a_bounded_number_of_objects_however_many
     bucket: Bucket, monkeypatch
 ) -> None:
     monkeypatch.setattr("raftmq.node.backup.bucket.chain.ALWAYS_LISTED_MAX", 0)
-    backup, list_objects, listed = bucket.process(running()), bucket.store.list, []
+    backup = bucket.process(running())
+    list_objects = bucket.store.list
+    listed = []
 
     async def counted(prefix: str, after: str = ""):
         listed.extend(found := await list_objects(prefix, after))
@@ -145,7 +156,8 @@ async def test_incremental_backup_uploads_at_most_one_new_block_after_one_entry_
     bucket: Bucket,
 ) -> None:
     rows = [(StateKind.QUEUE_HELD, number.to_bytes(8), Random(number).randbytes(1_000)) for number in range(1_000)]
-    writer, frames = PointWriter(Chain(ChainObjects(bucket.store, "chain", None)), "point"), []
+    writer = PointWriter(Chain(ChainObjects(bucket.store, "chain", None)), "point")
+    frames = []
     for kept in (rows, rows[1:]):
         copy = writer.create(GroupId(1))
         for part in (SnapshotState(tuple(kept[:500])), SnapshotState(tuple(kept[500:])), SnapshotEnd(b"")):
@@ -159,11 +171,10 @@ async def test_restore_space_check_sums_all_nodes_on_one_file_system(tmp_path: P
     source = running()
     produce(source, b"value")
     size = (await back_up(source, tmp_path)).size
-    backup, usage = open_backup(tmp_path), shutil.disk_usage(tmp_path)._replace(free=2 * size)
-    plan, directories = (
-        plan_restore(backup, config(1, 2, 3), RESTORE_ID),
-        {NodeId(n): tmp_path / f"a/{n}" for n in (1, 2)},
-    )
+    backup = open_backup(tmp_path)
+    usage = shutil.disk_usage(tmp_path)._replace(free=2 * size)
+    plan = plan_restore(backup, config(1, 2, 3), RESTORE_ID)
+    directories = {NodeId(n): tmp_path / f"a/{n}" for n in (1, 2)}
     monkeypatch.setattr(shutil, "disk_usage", lambda _: usage)
     check_room(backup, plan, directories)
     with pytest.raises(StorageRefused):

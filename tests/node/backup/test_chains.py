@@ -45,15 +45,19 @@ class KillingStore(SimObjectStore):
 async def test_backup_killed_at_any_step_leaves_only_usable_restore_points(bucket: Bucket) -> None:
     options = {"keep_ms": MINUTE_MS, "full_every_ms": 3 * MINUTE_MS, "pack_bytes": 400}
     for step in count():
-        source, store = running(), KillingStore(Random(1))
-        bucket.store, store.changes_left, written = store, step, dict[str, bytes]()
+        source = running()
+        store = KillingStore(Random(1))
+        bucket.store = store
+        store.changes_left = step
+        written = dict[str, bytes]()
         backup = bucket.process(source, **options)
         with suppress(Killed):
             for number in range(5):
                 produce(source, value := b"value %d" % number)
                 written[(await bucket.take(backup)).id] = value
                 await backup.expire()
-        was_killed, store.changes_left = store.changes_left == 0, -1
+        was_killed = store.changes_left == 0
+        store.changes_left = -1
         points = await bucket.points()
         assert [point.id for point in points][-2:] == list(written)[-2:], "the retention period is covered"
         for point in points:
@@ -61,7 +65,8 @@ async def test_backup_killed_at_any_step_leaves_only_usable_restore_points(bucke
 
         bucket.now_ms += 3 * MINUTE_MS
         backup = bucket.process(source, **options)
-        _, last = await bucket.take(backup), await bucket.take(backup)
+        _ = await bucket.take(backup)
+        last = await bucket.take(backup)
         await backup.expire()
         assert value in await bucket.payloads(last)
         assert all(key.startswith(last.chain) for key in store.objects), "nothing is left behind"
@@ -72,7 +77,8 @@ async def test_backup_killed_at_any_step_leaves_only_usable_restore_points(bucke
 
 async def test_object_store_faults_never_leave_an_unusable_restore_point(bucket: Bucket) -> None:
     source = running()
-    backup, written = bucket.process(source, pack_bytes=400), dict[str, bytes]()
+    backup = bucket.process(source, pack_bytes=400)
+    written = dict[str, bytes]()
     bucket.store.faults = StoreFaults(throttled=0.1, late_puts=0.2, lost_puts=0.3, short_reads=0.1, stale_listings=0.3)
     for number in range(20):
         produce(source, value := b"value %d" % number)
@@ -87,8 +93,11 @@ async def test_object_store_faults_never_leave_an_unusable_restore_point(bucket:
 
 
 async def test_backup_manifest_that_appears_after_its_put_timed_out_is_usable(bucket: Bucket, monkeypatch) -> None:
-    source, store, late = running(), bucket.store, dict[str, bytes]()
-    backup, put = bucket.process(source), store.put
+    source = running()
+    store = bucket.store
+    late = dict[str, bytes]()
+    backup = bucket.process(source)
+    put = store.put
 
     async def delay_manifests(key: str, data: bytes) -> None:
         if layout.points_in([key]):
@@ -113,7 +122,8 @@ async def test_cluster_expires_only_its_own_backup_chains(bucket: Bucket) -> Non
     bucket.store.objects[f"chains/{CLUSTER_ID}/notes.txt"] = b"not a part of any chain"
     others = set(bucket.store.objects)
     backup = bucket.process(source, keep_ms=1, full_every_ms=1)
-    _, last = await bucket.take(backup), await bucket.take(backup)
+    _ = await bucket.take(backup)
+    last = await bucket.take(backup)
     bucket.now_ms += 1_000 * MINUTE_MS
     await backup.expire()
     assert {key for key in bucket.store.objects if not key.startswith(last.chain)} == others
@@ -121,8 +131,11 @@ async def test_cluster_expires_only_its_own_backup_chains(bucket: Bucket) -> Non
 
 
 async def test_incremental_backups_continue_while_a_new_full_backup_is_written(bucket: Bucket, monkeypatch) -> None:
-    backup, put = bucket.process(running(), keep_ms=1), bucket.store.put
-    first, taken, may_finish = await bucket.take(backup), asyncio.Queue[Point](), asyncio.Event()
+    backup = bucket.process(running(), keep_ms=1)
+    put = bucket.store.put
+    first = await bucket.take(backup)
+    taken = asyncio.Queue[Point]()
+    may_finish = asyncio.Event()
 
     async def hold_new_chain(key: str, data: bytes) -> None:
         if not key.startswith(first.chain) and layout.points_in([key]):
@@ -170,7 +183,8 @@ class ManyPartitions(Running):
 
 async def test_concurrent_full_and_incremental_backups_share_the_read_limit(bucket: Bucket) -> None:
     one = running()
-    source, taken = ManyPartitions(one.world, one.metadata), asyncio.Queue[Point]()
+    source = ManyPartitions(one.world, one.metadata)
+    taken = asyncio.Queue[Point]()
     source.metadata.add(created(2, "more", *range(2, 2 + 2 * AT_ONCE)))
     backup = bucket.process(source)
     await bucket.take(backup)
@@ -188,7 +202,9 @@ async def test_concurrent_full_and_incremental_backups_share_the_read_limit(buck
 async def test_restore_points_stay_usable_if_another_backup_job_expires_objects_mid_backup(
     bucket: Bucket, monkeypatch, is_full: bool
 ) -> None:
-    source, put, hooks = running(), bucket.store.put, []
+    source = running()
+    put = bucket.store.put
+    hooks = []
     slow = bucket.process(source, pack_bytes=1)
     other = bucket.process(source, keep_ms=1, full_every_ms=1)
 

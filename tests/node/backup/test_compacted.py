@@ -53,7 +53,8 @@ async def test_restore_preserves_the_compacted_segment_and_its_offsets(
 
     world = started(restored(tmp_path / "b", config(1, 2, 3)))
     new = Table(world)
-    new.written, new.epoch = table.written, table.epoch
+    new.written = table.written
+    new.epoch = table.epoch
     assert {new.check(number) for number in world.nodes} == {old}
     world.compact(COMPACTION)
     fill(new, world.elect(), Random(2), 30, keys=50)
@@ -68,7 +69,8 @@ async def test_compaction_pauses_while_a_partition_is_backed_up(
     compacted: tuple[Running, Table], tmp_path: Path
 ) -> None:
     source, table = compacted
-    world, states = source.world, source.read_state
+    world = source.world
+    states = source.read_state
 
     async def slowly(group_id: int, min_index: int, node_id: int):  # type: ignore[no-untyped-def]
         count = 0

@@ -15,7 +15,8 @@ from tests.support.backup.backup import produce
 from tests.support.backup.bucket import MINUTE_MS
 from tests.support.faulty_store import FAULTS, fail_one_read
 
-KEY, OTHER_KEY = Key(bytes(32)), Key(bytes(31) + b"\1")
+KEY = Key(bytes(32))
+OTHER_KEY = Key(bytes(31) + b"\1")
 
 
 @pytest.mark.parametrize("fault", FAULTS)

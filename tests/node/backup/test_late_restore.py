@@ -15,7 +15,8 @@ from tests.support.tiering import VALUES, TieredCluster, new_cluster
 
 pytestmark = pytest.mark.extended
 
-YEAR_MS, LIMIT_MS = 365 * 86_400_000, 60_000
+YEAR_MS = 365 * 86_400_000
+LIMIT_MS = 60_000
 QUEUES = {
     "ttl": QueueSettings(message_ttl_ms=LIMIT_MS),
     "delay-and-ttl": QueueSettings(message_ttl_ms=LIMIT_MS, delay_ms=30_000),
@@ -32,7 +33,8 @@ TOPICS = {
 
 @pytest.fixture(scope="module")
 def original(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[TieredCluster, Path]]:
-    old, directory = TieredCluster(new_cluster(1)), tmp_path_factory.mktemp("backup")
+    old = TieredCluster(new_cluster(1))
+    directory = tmp_path_factory.mktemp("backup")
     now_ms = old.cluster.nodes[1].clock.wall_ms
     for old.topic, settings in QUEUES.items():
         old.create(tiered=False, local_retention_bytes=0, queue_groups={"q": settings})

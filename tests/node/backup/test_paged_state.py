@@ -35,7 +35,8 @@ async def test_deduplication_ids_paged_to_disk_survive_online_and_offline_backup
 
     world = source.world
     leader = world.group(world.elect())
-    body, stamp = commands.encode(commands.PageCommand()), leader.stamp(world.time.tick(), leader.machine.wall_ms)
+    body = commands.encode(commands.PageCommand())
+    stamp = leader.stamp(world.time.tick(), leader.machine.wall_ms)
     leader.propose_command(Proposal(commands.PAGE_VERSION, 0, body, stamp=stamp), lambda _: None)
     produce(source, b"x")
     await back_up(source, tmp_path / "paged")

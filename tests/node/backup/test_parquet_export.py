@@ -42,7 +42,8 @@ def query(backup: Path, topic: str, columns: str) -> list[tuple[Any, ...]]:
 
 
 async def test_parquet_export_includes_only_committed_transactions(bucket: Bucket) -> None:
-    cluster, group = TransactingCluster(), LEDGER[0]
+    cluster = TransactingCluster()
+    group = LEDGER[0]
     for name, commit, is_marked in (("a", True, True), ("b", False, True), ("c", None, False), ("d", True, False)):
         row = cluster.take_over(name)
         cluster.enlist(name, row, group)

@@ -51,7 +51,8 @@ def test_restore_aborts_the_open_transactions_of_a_partition() -> None:
 def test_restore_makes_a_mirror_partition_writable_if_its_topic_was_promoted_mid_backup(source: str) -> None:
     partition = Partition()
     partition.put(numbered(SHOP, 3, 0))
-    log, machine = LogAppender(sealed(partition.put(numbered(SHOP, 3, 1)))), partition.machine
+    log = LogAppender(sealed(partition.put(numbered(SHOP, 3, 1))))
+    machine = partition.machine
     machine.mirror = machine.mirror.demoted(2, machine.next_offset)
     orders = topic(cluster(""), "orders", (1,)).topics["orders"]
     match_promotion(log, machine, replace(orders, mirror_source=source, mirror_epoch=2))

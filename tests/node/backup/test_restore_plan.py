@@ -73,7 +73,8 @@ def test_restore_onto_seven_nodes_makes_five_metadata_voters_and_two_learners() 
 
 
 def test_restore_plan_is_deterministic_and_its_cluster_id_is_unique() -> None:
-    known, cluster = image(ORDERS), config(1, 2, 3)
+    known = image(ORDERS)
+    cluster = config(1, 2, 3)
     mine = planned(known, cluster)
     assert planned(known, cluster) == mine
     assert mine.formation.is_named("new")

@@ -22,15 +22,18 @@ from tests.support.replica.trimming import TRIM_INTERVAL
 
 pytestmark = pytest.mark.extended
 
-KEY, OTHER_KEY = Key(bytes(32)), Key(bytes(31) + b"\1")
+KEY = Key(bytes(32))
+OTHER_KEY = Key(bytes(31) + b"\1")
 
 
 @pytest.mark.parametrize("restarts", [False, True])
 async def test_incremental_backups_upload_each_record_once_and_each_restores_all_earlier_ones(
     bucket: Bucket, restarts: bool
 ) -> None:
-    source, values = running(), [Random(seed).randbytes(20_000) for seed in range(4)]
-    backup, points = bucket.process(source), []
+    source = running()
+    values = [Random(seed).randbytes(20_000) for seed in range(4)]
+    backup = bucket.process(source)
+    points = []
     for value in values:
         produce(source, value)
         points.append(await bucket.take(bucket.process(source) if restarts else backup))
@@ -59,7 +62,8 @@ async def test_backup_after_a_log_diverged_has_the_new_records_and_not_the_disca
     bucket: Bucket, later: list[bytes]
 ) -> None:
     """After a recovery from a lost quorum, the cluster has the same id but other entries."""
-    lost, recovered = running(), running()
+    lost = running()
+    recovered = running()
     for value in (b"lost", b"lost too"):
         produce(lost, value)
     for value in (b"first", *later):
@@ -72,10 +76,12 @@ async def test_backup_after_a_log_diverged_has_the_new_records_and_not_the_disca
 
 async def test_compacted_segment_is_backed_up_again_only_after_a_compaction(bucket: Bucket, tmp_path: Path) -> None:
     source = running()
-    world, backup = source.world, bucket.process(source)
+    world = source.world
+    backup = bucket.process(source)
     for node in world.nodes.values():
         node.maintenance.compactor.little_ms = 0
-    table, sizes = Table(world), []
+    table = Table(world)
+    sizes = []
     for seed, compacts in enumerate((True, False, True)):
         world.compact(Compaction(delete_retention_ms=60_000, min_lag_ms=0 if compacts else 10**9))
         fill(table, world.elect(), Random(seed), 60 if compacts else 1, keys=50)
@@ -85,7 +91,8 @@ async def test_compacted_segment_is_backed_up_again_only_after_a_compaction(buck
         taken = await backup.take()
         sizes.append(taken.stored_bytes)
         copy = Table(started(restored(await bucket.download(taken.point), config(1))))
-        copy.written, copy.epoch = table.written, table.epoch
+        copy.written = table.written
+        copy.epoch = table.epoch
         assert copy.check(1) == table.check(1) is not None
     assert sizes[1] < min(sizes[0], sizes[2]) * 0.7
 
@@ -124,7 +131,8 @@ async def test_backup_is_marked_incomplete_while_a_partition_is_unreadable_and_t
     bucket: Bucket, monkeypatch
 ) -> None:
     disable_backup_retries(monkeypatch)
-    source, old = running(), Random(1).randbytes(20_000)
+    source = running()
+    old = Random(1).randbytes(20_000)
     backup = bucket.process(source)
     produce(source, old)
     first = await bucket.take(backup)
@@ -176,7 +184,8 @@ async def test_stale_bucket_listing_does_not_start_a_new_backup_chain(bucket: Bu
 
 
 async def test_encrypted_restore_point_needs_its_key(bucket: Bucket) -> None:
-    source, secret = running(), Random(1).randbytes(500)
+    source = running()
+    secret = Random(1).randbytes(500)
     produce(source, secret)
     point = await bucket.take(bucket.process(source, key=KEY))
     assert secret in await bucket.payloads(point, KEY)

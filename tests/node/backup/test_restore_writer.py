@@ -84,7 +84,8 @@ async def test_data_directory_of_a_stopped_node_can_be_backed_up(backup: Path, t
     restore(backup, tmp_path / "n1")
     with opened(tmp_path / "n1") as disk:
         await BackupJob(disk, tmp_path / "again", lambda: 1).run("n1", disk.cluster_id)
-    before, again = check(backup), check(tmp_path / "again")
+    before = check(backup)
+    again = check(tmp_path / "again")
     assert again.is_sound
     assert (
         [partition.next_offset for partition in again.partitions]
@@ -100,7 +101,8 @@ async def test_data_directory_of_a_stopped_node_can_be_backed_up(backup: Path, t
 
 def test_restore_rejects_a_malformed_restore_id_or_one_older_than_a_day() -> None:
     """A disk that is lost later must not return under the same id with its state from the time of the restore."""
-    made, now = new_restore_id(), datetime.now(UTC)
+    made = new_restore_id()
+    now = datetime.now(UTC)
     assert made != new_restore_id()
     check_restore_id(made, now)
     check_restore_id(made, now + timedelta(hours=23))

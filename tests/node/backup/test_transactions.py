@@ -82,7 +82,8 @@ class Interrupted(TransactingCluster):
 
     def read_state(self, group_id: int, min_index: int, node_id: int) -> AsyncIterator[bytes]:
         if group_id == self.group and self.action is not None:
-            action, self.action = self.action, None
+            action = self.action
+            self.action = None
             action()
         return super().read_state(group_id, min_index, node_id)
 
@@ -124,7 +125,8 @@ async def test_backup_with_a_consume_transform_produce_transaction_also_has_the_
     tmp_path: Path,
 ) -> None:
     cluster = Interrupted()
-    first, second = cluster.take_over("b"), cluster.take_over("a")
+    first = cluster.take_over("b")
+    second = cluster.take_over("a")
 
     def chain() -> None:
         cluster.enlist("b", first, LEDGER[0])
@@ -155,7 +157,8 @@ async def test_backup_includes_a_message_that_is_moved_to_a_dead_letter_topic_mi
         cluster.write(row, JOBS, "next job")
         cluster.decide("a", row)
 
-    cluster.group, cluster.action = COORDINATORS[0], park_and_commit
+    cluster.group = COORDINATORS[0]
+    cluster.action = park_and_commit
     await back_up(cluster, tmp_path)
     assert RestoredCluster(tmp_path, cluster).effects == {"job 0", "copy", "next job"}
 
@@ -171,7 +174,8 @@ async def test_backup_includes_a_topic_created_and_written_by_a_concurrent_trans
         cluster.write(row, 8, "elsewhere")
         commit(cluster, "a", row, *LEDGER, 8)
 
-    cluster.group, cluster.action = COORDINATORS[0], create_and_commit
+    cluster.group = COORDINATORS[0]
+    cluster.action = create_and_commit
     await back_up(cluster, tmp_path)
     assert RestoredCluster(tmp_path, cluster).effects == {*BOOKINGS, "elsewhere"}
 
@@ -215,7 +219,8 @@ def without_cut(monkeypatch: pytest.MonkeyPatch) -> None:
 @contextmanager
 def lagging(cluster: TransactingCluster, group: int) -> Iterator[None]:
     """Let one replica miss the entries of this context, as on a disk whose node has lost touch with that leader."""
-    old, count = cluster.logs[group], len(cluster.logs[group].entries)
+    old = cluster.logs[group]
+    count = len(cluster.logs[group].entries)
     yield
     new = cluster.logs[group] = Log(old.kind, lambda: 1)
     new.entries = old.entries[:count]
@@ -311,7 +316,8 @@ async def test_restore_drops_a_transaction_committed_after_the_backup_read_its_p
         write_everywhere(cluster, "a", row, "second booking")
         cluster.decide("a", row)
 
-    cluster.group, cluster.action = COORDINATORS[0], write_more_and_commit
+    cluster.group = COORDINATORS[0]
+    cluster.action = write_more_and_commit
     await back_up(cluster, tmp_path)
     new = RestoredCluster(tmp_path, cluster)
     assert (new.effects, new.transactions) == (set(), {})

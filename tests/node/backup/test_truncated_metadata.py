@@ -70,7 +70,8 @@ class Truncating(Running):
             async for data in super().read_state(group_id, min_index, node_id):
                 yield data
             return
-        removed, kept = self.metadata.entries[self.start - 2], self.metadata.entries[self.start - 1 :]
+        removed = self.metadata.entries[self.start - 2]
+        kept = self.metadata.entries[self.start - 1 :]
         anchor = Anchor(removed.term, removed.chain) if self.start > 1 else Anchor()
         meta = SnapshotMeta(kept[-1].index, kept[-1].term, Membership(frozenset({disk(1)})))
         head = SnapshotHead(meta, kept[-1].chain, self.start, anchor, self.start)

@@ -47,8 +47,11 @@ from tests.node.backup.cluster import MetadataWriter, config, created, disk, reg
 
 LEDGER = (1, 2, 3)
 """The Raft groups of the topic that transactions write to."""
-JOBS, OFFSETS, COORDINATORS = 4, 5, (6, 7)
-QUEUE, SECRET = QueueId(1), bytes(16)
+JOBS = 4
+OFFSETS = 5
+COORDINATORS = (6, 7)
+QUEUE = QueueId(1)
+SECRET = bytes(16)
 JOB_COUNT = 500
 
 
@@ -58,7 +61,9 @@ def key_of(group: int) -> TopicPartition:
 
 class Log:
     def __init__(self, kind: TopicKind, now_ms: Callable[[], int]) -> None:
-        self.kind, self.machine, self._now_ms = kind, new_machine(kind), now_ms
+        self.kind = kind
+        self.machine = new_machine(kind)
+        self._now_ms = now_ms
         self.entries: list[LogEntry] = []
         self.start = LogIndex(1)
         self.add(EntryKind.NOOP, 1, b"")
@@ -96,7 +101,8 @@ class Log:
         self.start = LogIndex(len(self.entries))
 
     def state(self) -> list[SnapshotPart]:
-        end, anchor = self.entries[-1], Anchor()
+        end = self.entries[-1]
+        anchor = Anchor()
         if self.start > 1:
             last = self.entries[self.start - 2]
             anchor = Anchor(last.term, last.chain, last.next_offset, last.log_tick, last.wall_ms)
@@ -113,7 +119,9 @@ class TransactingCluster:
     """Implements ``job.Source``. Each client is a generator that yields between the entries that it causes."""
 
     def __init__(self, seed: int = 0, steps_max: int = 25) -> None:
-        self.rng, self.steps_max, self.now_ms = Random(seed), steps_max, 1
+        self.rng = Random(seed)
+        self.steps_max = steps_max
+        self.now_ms = 1
         self.metadata = MetadataWriter()
         self.metadata.add(
             registered(1),
@@ -199,10 +207,12 @@ class TransactingCluster:
 
     def client(self, name: str, *, keeps_epoch: bool) -> Iterator[None]:
         """Run transactions of records, offsets and acknowledgements forever. Some of them are aborted."""
-        row, rng = self.take_over(name), self.rng
+        row = self.take_over(name)
+        rng = self.rng
         while True:
             transaction = f"{name}-{len(self.effects)}"
-            effects, enlisted = self.effects.setdefault(transaction, set()), list[int]()
+            effects = self.effects.setdefault(transaction, set())
+            enlisted = list[int]()
             for group in rng.choices([*LEDGER, JOBS, OFFSETS], k=rng.randint(1, 5)):
                 if group not in enlisted:
                     self.enlist(name, row, group, transaction if group == OFFSETS else "")

@@ -160,7 +160,8 @@ def services(
 
 
 async def _start(number: int, leaders: dict[int, int], nodes: dict[int, Node], authorities: bytes) -> Node:
-    host, cluster = FakeHost(number, leaders), FakeCluster(number, image_of(ORDERS, SINGLE))
+    host = FakeHost(number, leaders)
+    cluster = FakeCluster(number, image_of(ORDERS, SINGLE))
     hops: list[tuple[int, str, bytes]] = []
 
     async def forward(node: NodeId, method: str, request: bytes, remaining_ms: int, caller: Caller) -> bytes:
@@ -170,7 +171,8 @@ async def _start(number: int, leaders: dict[int, int], nodes: dict[int, Node], a
         return await nodes[node].calls.serve(method, request, remaining_ms, caller, forwarded=True)
 
     store = MemoryStore(node=NodeId(number), store_id=StoreId(100 + number))
-    groups, clock = GroupsHost(host.leads), ManualClock()
+    groups = GroupsHost(host.leads)
+    clock = ManualClock()
     coordinator = Coordinator(groups, groups.scheduler, lambda: cluster.image, lambda: cluster.current, clock)
     watch = CertificateWatch()
     tls = SimpleNamespace(authorities=lambda: authorities, expires_s=int, accepts_both=False, certificate_watch=watch)

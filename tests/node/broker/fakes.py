@@ -216,7 +216,8 @@ class FakeHost(FakeReplicas):
 
     async def append(self, group_id: GroupId, request: AppendRequest, timeout_ms: int) -> Ack:
         await self._pass(group_id)
-        records, limits = request.records, request.limits
+        records = request.records
+        limits = request.limits
         assert records.size <= limits.max_batch_bytes
         batch = merge_records([records]) if isinstance(records, PlainRecords) else records
         self.expected.append(request.expected_offset)

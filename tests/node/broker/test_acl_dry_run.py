@@ -33,10 +33,8 @@ def test_acl_dry_run_lists_the_rules_that_observed_calls_lack_until_an_allow_or_
     dry_run = DryRunRecorder()
     dry_run.look("Queue.Receive", queue_pb2.ReceiveRequest(topic="orders", group="billing"))
     dry_run.look("Broker.ListOffsets", broker_pb2.ListOffsetsRequest(topic="orders"))  # comes with reading
-    orders, group = (
-        Rule("billing", Resource.TOPIC, "orders", READ),
-        Rule("billing", Resource.GROUP, "billing", READ),
-    )
+    orders = Rule("billing", Resource.TOPIC, "orders", READ)
+    group = Rule("billing", Resource.GROUP, "billing", READ)
     assert dry_run.missing == [orders, group]
     dry_run.rules = with_rules(dry_run.rules, [Rule("*", Resource.TOPIC, "ord*", READ)])
     assert dry_run.missing == [group]

@@ -302,7 +302,8 @@ async def test_client_logs_in_with_its_certificate_even_if_the_tls_handshake_doe
         basic = base64.b64encode(f"billing:{PASSWORD}2".encode()).decode()
         trusted = grpc.ssl_channel_credentials(authority.certificate)
         async with aio.secure_channel(f"localhost:{port}", trusted) as channel:
-            stub, metadata = access_pb2_grpc.AccessStub(channel), (("authorization", f"Basic {basic}"),)
+            stub = access_pb2_grpc.AccessStub(channel)
+            metadata = (("authorization", f"Basic {basic}"),)
             assert (await stub.WhoAmI(access_pb2.WhoAmIRequest(), metadata=metadata)).user == "billing"
 
 

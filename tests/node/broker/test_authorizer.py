@@ -66,7 +66,9 @@ pytestmark = pytest.mark.extended
 
 __all__ = ["guarded"]  # fixtures
 
-READ, WRITE, DESCRIBE = int(Operation.READ), int(Operation.WRITE), int(Operation.DESCRIBE)
+READ = int(Operation.READ)
+WRITE = int(Operation.WRITE)
+DESCRIBE = int(Operation.DESCRIBE)
 
 
 async def test_grpc_method_without_a_declared_permission_is_denied_even_to_an_administrator(guarded: Node) -> None:
@@ -105,7 +107,8 @@ async def test_permission_denied_error_names_the_missing_permission(guarded: Nod
 
 async def test_create_topics_authorizes_each_topic_and_its_queue_groups(guarded: Node) -> None:
     guarded.cluster.image = guarded.cluster.image.replay(ClusterVersionRaised(AMQP))
-    create, alter = int(Operation.CREATE), int(Operation.ALTER)
+    create = int(Operation.CREATE)
+    alter = int(Operation.ALTER)
     allow(guarded, Rule("billing", TOPIC, "b*", create), Rule("billing", TOPIC, "bq*", READ))
     allow(guarded, Rule("billing", GROUP, "work", alter))
     letters = {"name": "work", "settings": {"dead_letter_topic": "by"}}

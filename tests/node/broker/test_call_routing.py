@@ -18,7 +18,8 @@ from raftmq.errors import (
 )
 from raftmq.node.broker.dispatch.routing import may_route_again, route
 
-ME, OTHER = NodeId(1), NodeId(2)
+ME = NodeId(1)
+OTHER = NodeId(2)
 
 
 def test_call_is_routed_to_the_leader_on_another_node() -> None:

@@ -21,7 +21,8 @@ from tests.node.broker.cluster import ORDERS, Node, rejection, running
 from tests.node.broker.fakes import FakeQueues, image_of
 from tests.support.kafka.batches import batch_of
 
-KEYED, KEYLESS = types_pb2.Record(key=b"k", value=b"v"), types_pb2.Record(value=b"v")
+KEYED = types_pb2.Record(key=b"k", value=b"v")
+KEYLESS = types_pb2.Record(value=b"v")
 
 
 @pytest.fixture

@@ -82,7 +82,8 @@ class Node:
 
     async def peek(self, request: PeekRequest) -> tuple[list[Peeked], int | None]:
         assert request.unrouted
-        most, found = request.messages, [one for one in self.parked if one.offset not in (request.without or ())]
+        most = request.messages
+        found = [one for one in self.parked if one.offset not in (request.without or ())]
         return found[:most], found[most].offset if len(found) > most else None
 
     def routed(self, most: int) -> list[Peeked]:
@@ -260,7 +261,8 @@ def add_dead_letter_topic(node: Node, max_batch_bytes: int, partitions: int = 1)
 @pytest.mark.parametrize(("room", "headers"), [(600, 9), (300, 5), (50, 1), (20, 1)])
 async def test_dead_letter_copy_drops_headers_to_fit_the_batch_limit(room: int, headers: int) -> None:
     """A message that just fits its topic fits another one with the same limit, too."""
-    value, own = random.Random(1).randbytes(100_000), types_pb2.Header(name="own", value=b"one")
+    value = random.Random(1).randbytes(100_000)
+    own = types_pb2.Header(name="own", value=b"one")
     record = types_pb2.Record(value=value, headers=[own])
     node = Node([letter(0, record=record, error="e" * 200)])
     limit = record.ByteSize() + room

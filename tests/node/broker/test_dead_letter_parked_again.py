@@ -46,7 +46,8 @@ class ManualCopyCluster(Queue):
 
     async def call(self, _name: str, request: Any, _context: object) -> Any:
         self.requests.append(request)
-        meanwhile, self.meanwhile = self.meanwhile, None
+        meanwhile = self.meanwhile
+        self.meanwhile = None
         if meanwhile is not None:
             await meanwhile()
 
@@ -56,7 +57,8 @@ class ManualCopyCluster(Queue):
         self.do(self.lead, letters.copy(GROUP, QueueId(self.known.id), OffsetSet()))
 
     async def park_again(self) -> None:
-        queues, group = self.node_core(self.lead).queues, self.known
+        queues = self.node_core(self.lead).queues
+        group = self.known
         leader = await queues.group(GROUP, group)
         await leader.execute(commands.Redrive(leader.queue, [0]), 5_000)
         received = await receive(queues, group)

@@ -34,7 +34,8 @@ pytestmark = pytest.mark.extended
 
 Publish = exchanges_pb2.PublishRequest
 WireBinding = exchanges_pb2.Binding
-TOPIC, FANOUT = exchanges_pb2.EXCHANGE_KIND_TOPIC, exchanges_pb2.EXCHANGE_KIND_FANOUT
+TOPIC = exchanges_pb2.EXCHANGE_KIND_TOPIC
+FANOUT = exchanges_pb2.EXCHANGE_KIND_FANOUT
 RECORD = types_pb2.Record(value=b"v")
 
 

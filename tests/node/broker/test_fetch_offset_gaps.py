@@ -59,7 +59,8 @@ async def test_fetch_for_kafka_fills_offset_gaps_with_control_batches(node: Node
     stub_fetch(node, ROWS, 20)
     request = broker_pb2.FetchRequest(topic="orders", partition=0, offset=2, kafka_batches=True)
     answer = await node.broker.Fetch(request)
-    position, values = 2, dict[int, bytes]()
+    position = 2
+    values = dict[int, bytes]()
     for stored in answer.batches:
         assert stored.base_offset == position, "it would be taken for lost records"
         deltas = []

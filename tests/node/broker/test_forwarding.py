@@ -210,7 +210,8 @@ async def test_forwarded_call_to_an_unknown_method_is_unimplemented(node: Node) 
 async def test_produce_waits_briefly_for_a_newly_created_topic(pair: Pair) -> None:
     """Node 2 does not lead the controller, and learns of the topic slightly later than its clients."""
     _, second = pair
-    image, looks = second.cluster.image, 0
+    image = second.cluster.image
+    looks = 0
     second.cluster.image = type(image)()
     second.host.leaders[GroupId(1)] = NodeId(2)
 

@@ -129,7 +129,8 @@ async def test_client_at_the_concurrent_call_limit_does_not_lock_out_others(node
     node.host.stuck = True
     entered = asyncio.Semaphore(0)
     node.host.on_leader_asked = lambda group: entered.release()
-    request, greedy = produce().SerializeToString(), [(CLIENT_ID_METADATA, "greedy")]
+    request = produce().SerializeToString()
+    greedy = [(CLIENT_ID_METADATA, "greedy")]
     async with aio.insecure_channel(f"127.0.0.1:{port}") as channel:
         call = channel.unary_unary(PRODUCE, request_serializer=None, response_deserializer=None)
         held = []
@@ -150,7 +151,8 @@ async def test_grpc_calls_that_wait_for_a_slot_do_not_lock_out_another_user(node
     port = await server.start()
     node.host.stuck = True
     async with aio.insecure_channel(f"127.0.0.1:{port}") as channel:
-        broker, greedy = broker_pb2_grpc.BrokerStub(channel), [(CLIENT_ID_METADATA, "greedy")]
+        broker = broker_pb2_grpc.BrokerStub(channel)
+        greedy = [(CLIENT_ID_METADATA, "greedy")]
         flood = [broker.Produce(produce(), metadata=greedy) for _ in range(32 * (1 + call_slots.WAITING_FACTOR) + 1)]
         ends = [asyncio.ensure_future(call.code()) for call in flood]
         (rejected,), _ = await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
@@ -164,7 +166,8 @@ async def test_grpc_calls_that_wait_for_a_slot_do_not_lock_out_another_user(node
 async def test_acceptors_take_concurrent_calls_with_the_installed_grpc_release(node: Node) -> None:
     """They use private functions of gRPC, and do nothing if those have changed."""
     server = ClientServer("127.0.0.1:0", node.calls, max_message_bytes=MAX_MESSAGE_BYTES)
-    port, tasks = await server.start(), server._acceptors._calls
+    port = await server.start()
+    tasks = server._acceptors._calls
     idle = len(tasks)
     node.host.stuck = True
     entered = asyncio.Semaphore(0)
@@ -203,7 +206,8 @@ async def test_calls_beyond_a_connections_window_hold_up_neither_another_connect
     """The flood's calls never send their request, so they stay in their window."""
     monkeypatch.setattr(call_queue, "FEW_CALLS", 0)
     server = ClientServer("127.0.0.1:0", node.calls, max_message_bytes=MAX_MESSAGE_BYTES)
-    target, slots = f"127.0.0.1:{await server.start()}", server._interceptor.slots
+    target = f"127.0.0.1:{await server.start()}"
+    slots = server._interceptor.slots
     options = [("grpc.use_local_subchannel_pool", 1)]
     async with aio.insecure_channel(target, options) as flooding, aio.insecure_channel(target, options) as quiet:
         flood = [flooding.stream_unary(PRODUCE)() for _ in range(20 * call_queue.WINDOW)]
@@ -343,7 +347,8 @@ async def test_grpc_server_fails_to_start_on_a_port_in_use(node: Node) -> None:
 
 
 async def test_grpc_server_shutdown_lets_a_produce_in_flight_finish_and_refuses_new_calls(node: Node) -> None:
-    entered, leave = asyncio.Event(), asyncio.Event()
+    entered = asyncio.Event()
+    leave = asyncio.Event()
     original = node.host.append
 
     async def slow(*args: object) -> object:

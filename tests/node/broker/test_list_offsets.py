@@ -101,7 +101,8 @@ async def test_list_offsets_retries_after_a_local_not_leader_error(pair: Pair) -
 
 def at(seconds: int, nanos: int = 0) -> broker_pb2.ListOffsetsRequest:
     request = list_offsets_request()
-    request.appended_at.seconds, request.appended_at.nanos = seconds, nanos
+    request.appended_at.seconds = seconds
+    request.appended_at.nanos = nanos
     return request
 
 

@@ -37,7 +37,8 @@ def test_moving_dead_letters_back_returns_them_to_their_source_queue_and_skips_o
     assert queues.ask("MoveBack", "dead", max_messages=1).moved == 1
     response = queues.ask("MoveBack", "dead")
     assert (response.moved, response.skipped, response.is_complete) == (2, 2, True)
-    returned, left = queues.take(), queues.take(topic="dead")
+    returned = queues.take()
+    left = queues.take(topic="dead")
     assert values(returned) == [0, 1, 2]
     assert all((one.record.key, list(one.record.headers)) == (b"k", HEADERS) for one in returned)
     assert (values(left), [one.attempt for one in left]) == ([8, 9], [1, 1])

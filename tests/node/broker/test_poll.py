@@ -34,7 +34,8 @@ async def test_fetch_of_plain_records_decompresses_and_respects_max_bytes(node: 
     first = await node.broker.Fetch(fetch)
     assert not first.batches
     assert [(record.offset, record.record.value[:1], first.next_offset) for record in first.records] == [(1, b"b", 2)]
-    fetch.offset, fetch.max_bytes = first.next_offset, 0
+    fetch.offset = first.next_offset
+    fetch.max_bytes = 0
     rest = await node.broker.Fetch(fetch)
     assert [(record.offset, record.record.value[:1]) for record in rest.records] == [(2, b"c"), (3, b"d")]
     assert rest.next_offset == 4
@@ -237,7 +238,9 @@ async def test_concurrent_first_polls_do_not_rewind_the_committed_offset(
     lead(node)
     await join(node)
     await produce(node, 0, b"a")
-    begin, is_late, may_begin = PollMethod._begin, asyncio.Event(), asyncio.Event()
+    begin = PollMethod._begin
+    is_late = asyncio.Event()
+    may_begin = asyncio.Event()
 
     async def late(*asked: Any) -> Any:
         is_late.set()

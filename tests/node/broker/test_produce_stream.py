@@ -173,7 +173,8 @@ async def test_multi_partition_request_keeps_its_order_on_a_produce_stream(monke
     async with running(1, leaders={1: 1, 2: 1, 3: 1}) as (node,):
         known = node.cluster.image
         node.cluster.image = replace(known, topics={})
-        mine, other = keys_of(0, 1)[0], keys_of(1, 1)[0]
+        mine = keys_of(0, 1)[0]
+        other = keys_of(1, 1)[0]
         call = opened(node)
         await call.write(Request(produce=keyed(mine)))
         await call.write(Request(correlation_id=1))
@@ -188,9 +189,12 @@ async def test_multi_partition_request_keeps_its_order_on_a_produce_stream(monke
 
 async def test_produce_stream_resumes_pipelining_once_the_topic_is_known() -> None:
     async with running(1, leaders={1: 1, 4: 1}) as (node,):
-        known, original = node.cluster.image, node.host.append
+        known = node.cluster.image
+        original = node.host.append
         node.cluster.image = replace(known, topics={})
-        entered, first, others = asyncio.Semaphore(0), asyncio.Event(), asyncio.Event()
+        entered = asyncio.Semaphore(0)
+        first = asyncio.Event()
+        others = asyncio.Event()
 
         async def slow(*args: object) -> object:
             entered.release()
@@ -255,7 +259,9 @@ async def test_idempotent_batches_reordered_by_forwarding_are_retried(
 ) -> None:
     """Each forwarded batch travels in its own call. Here they all arrive out of order."""
     first, second = pair
-    original, arrived, count = second.host.append, 0, 5
+    original = second.host.append
+    arrived = 0
+    count = 5
     all_there = asyncio.Event()
 
     async def produce_in_order(group: GroupId, request: AppendRequest, timeout_ms: int) -> object:
@@ -327,8 +333,10 @@ async def test_produce_stream_limits_batches_and_bytes_in_flight(
 ) -> None:
     """The next request is not read before there is room, however much the client has sent."""
     original = node.host.append
-    held, full = asyncio.Event(), asyncio.Event()
-    in_flight, peak = 0, 0
+    held = asyncio.Event()
+    full = asyncio.Event()
+    in_flight = 0
+    peak = 0
 
     async def slow(*args: object) -> object:
         nonlocal in_flight, peak
@@ -367,7 +375,8 @@ async def test_unparsable_message_ends_a_produce_stream_after_earlier_results(no
 
 async def test_shutdown_answers_produce_stream_requests_in_flight_then_raises_shutting_down(node: Node) -> None:
     original = node.host.append
-    entered, leave = asyncio.Event(), asyncio.Event()
+    entered = asyncio.Event()
+    leave = asyncio.Event()
 
     async def slow(*args: object) -> object:
         entered.set()
@@ -426,7 +435,9 @@ async def test_produce_stream_appends_without_a_task_per_request_and_batches_res
 
 async def test_produce_stream_keeps_its_order_behind_a_waiting_batch_and_then_needs_no_tasks(node: Node) -> None:
     """The leader keeps the order in which the appends reach it, as `test_append_order.py` shows."""
-    original, held, begun_before = node.host.append, asyncio.Event(), []
+    original = node.host.append
+    held = asyncio.Event()
+    begun_before = []
 
     async def slow(*args: object) -> object:
         begun_before.append(len(node.host.begun))

@@ -95,12 +95,14 @@ async def test_describe_producers_merges_all_leaders_in_order_on_any_node(pair: 
 async def test_describe_producers_pages_list_each_producer_once(pair: Pair, size: int, asked_first: int) -> None:
     set_producers(pair, (4, 2, 3), (8, 2), (2,))
     found: list[tuple[int, int]] = []
-    request, pages = describe_request(page_size=size), 0
+    request = describe_request(page_size=size)
+    pages = 0
     while True:
         answer = await pair[asked_first].broker.DescribeProducers(request)
         told = [(number, one) for number, ones in ids(answer) for one in ones]
         assert len(told) <= size
-        found, pages = found + told, pages + 1
+        found = found + told
+        pages = pages + 1
         if not answer.HasField("next"):
             break
         assert (answer.next.partition, answer.next.producer_id) == found[-1], "a page ends with a producer"

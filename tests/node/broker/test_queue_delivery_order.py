@@ -46,7 +46,8 @@ def test_receive_that_also_acks_the_previous_messages_writes_only_one_raft_entry
     queues.declare()
     for _ in range(100):
         queues.send(*[0] * 100)
-    messages, index = queues.take(), queues.machine.applied_index
+    messages = queues.take()
+    index = queues.machine.applied_index
     for _ in range(10):
         messages = queues.take(acks=[message.token for message in messages])
     assert queues.machine.applied_index == index + 10
@@ -154,7 +155,8 @@ def test_workers_share_messages_in_proportion_to_their_weights(queues: Queues) -
 
 def test_a_waiting_worker_with_a_higher_priority_is_served_first(queues: Queues) -> None:
     queues.declare()
-    low, high = queues.wait(5, worker="a"), queues.wait(3, worker="b", worker_priority=1)
+    low = queues.wait(5, worker="a")
+    high = queues.wait(3, worker="b", worker_priority=1)
     queues.send(0, 1, 2, 3)
     queues.pass_time(0.1)
     assert (values(high.result().messages), values(low.result().messages)) == ([0, 1, 2], [3])

@@ -30,7 +30,9 @@ from tests.node.broker.fakes import FakeCluster, image_of
 
 pytestmark = pytest.mark.extended
 
-PRODUCE, FETCH, LIST = rpc_methods.PRODUCE, rpc_methods.FETCH, rpc_methods.LIST_OFFSETS
+PRODUCE = rpc_methods.PRODUCE
+FETCH = rpc_methods.FETCH
+LIST = rpc_methods.LIST_OFFSETS
 WORK = rpc_methods.WORK
 
 
@@ -41,13 +43,17 @@ WORK = rpc_methods.WORK
 def test_token_bucket_admits_at_most_rate_plus_burst_plus_one_request(
     rate: float, steps: list[tuple[float, float]]
 ) -> None:
-    bucket, now, taken, last = Bucket(rate, 0.0), 0.0, 0.0, 0.0
+    bucket = Bucket(rate, 0.0)
+    now = 0.0
+    taken = 0.0
+    last = 0.0
     for passes, amount in steps:
         now += passes
         wait_s = bucket.wait_s(rate, now)
         if wait_s == 0:
             bucket.take(amount)
-            taken, last = taken + amount, amount
+            taken = taken + amount
+            last = amount
             assert taken <= max(1.0, rate) + now * rate + last + 1e-3
         else:
             # Who waits as long as that is let in.
@@ -178,7 +184,8 @@ async def test_quota_error_carries_grpc_quota_and_retry_details(node: Node) -> N
     assert refused.value.code() is grpc.StatusCode.RESOURCE_EXHAUSTED
     trailers = dict(cast(Any, refused.value.trailing_metadata()))
     details = status_pb2.Status.FromString(cast(bytes, trailers[DETAILS_TRAILER])).details
-    quota, retry = error_details_pb2.QuotaFailure(), error_details_pb2.RetryInfo()
+    quota = error_details_pb2.QuotaFailure()
+    retry = error_details_pb2.RetryInfo()
     assert any(detail.Unpack(quota) for detail in details)
     assert any(detail.Unpack(retry) for detail in details)
     assert quota.violations[0].subject == "client:app"

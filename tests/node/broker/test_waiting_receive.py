@@ -32,7 +32,8 @@ def cluster() -> Iterator[Queues]:
 @pytest.fixture
 def asked(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     """The workers of the calls that have reached a partition's leader."""
-    workers, receive = [], GroupLeader.receive
+    workers = []
+    receive = GroupLeader.receive
 
     def counted(self: GroupLeader, request: Any, respond: Any) -> Any:
         workers.append(request.worker)
@@ -114,7 +115,8 @@ def test_wait_fails_when_its_node_is_cut_off(cluster: Queues) -> None:
 
 
 def test_worker_with_a_negative_priority_leaves_a_message_to_the_others(cluster: Queues) -> None:
-    standby, usual = wait(cluster, worker_priority=-1), wait(cluster, node=2)
+    standby = wait(cluster, worker_priority=-1)
+    usual = wait(cluster, node=2)
     send(cluster, 0, 1)
     cluster.pass_time(1)
     assert (standby.done(), usual.done()) == (False, True)

@@ -96,7 +96,8 @@ def test_message_id_deduplication_survives_adding_partitions() -> None:
     keys = [b"%d" % number for number in range(12)]
     with running() as cluster:
         cluster.create_topic("orders", 2)
-        first, single = produce(cluster, "first", *keys), produce(cluster, "single", keys[0])
+        first = produce(cluster, "first", *keys)
+        single = produce(cluster, "single", keys[0])
         assert first.keys() == {0, 1}
         for partitions in (4, 7):
             grow(cluster, partitions)

@@ -25,7 +25,8 @@ from raftmq.node.io_interfaces import StorageRefused
 from raftmq.testing.sim.world.memory_store import MemoryStore
 from tests.support.messages import message, says
 
-NAME, SEED = "letters", b"seed of letters"
+NAME = "letters"
+SEED = b"seed of letters"
 VOTERS = (NodeId(1), NodeId(2), NodeId(3))
 
 
@@ -108,7 +109,8 @@ def test_wiped_node_suggests_the_add_node_command_if_it_was_removed_and_repair_n
 
 def test_bootstrapping_node_offered_two_clusters_joins_the_one_that_lists_its_disk() -> None:
     """Only one of the two can have, or get, a majority: this disk was seen empty when the second was formed."""
-    old, new = formed(replica(1), replica(2), replica(3)), formed(replica(1), replica(2), replica(3, 999))
+    old = formed(replica(1), replica(2), replica(3))
+    new = formed(replica(1), replica(2), replica(3, 999))
     assert decided(replica(3, 999), {1: old.answer(replica(1)), 2: new.answer(replica(2))}) == new
 
 
@@ -119,7 +121,8 @@ def test_non_voter_waits_for_the_voters_to_bootstrap_and_then_joins() -> None:
 
 
 def test_new_node_waits_if_its_peers_belong_to_different_clusters() -> None:
-    one, two = formed(replica(1), replica(2), replica(3)), formed(replica(1), replica(2), replica(3, 999))
+    one = formed(replica(1), replica(2), replica(3))
+    two = formed(replica(1), replica(2), replica(3, 999))
     waits = decided(replica(4), {1: one.answer(replica(1)), 2: two.answer(replica(2))})
     assert says(reason(waits), "nodes-belong-to-different-clusters")
 
@@ -245,7 +248,8 @@ async def schedule(seed: int) -> Voters:
     for node in (1, 2, 3):
         voters.start(node, 100 + node)
     await voters.settle()
-    replaced_at, replaced = rng.randrange(24), rng.choice((1, 2, 3))
+    replaced_at = rng.randrange(24)
+    replaced = rng.choice((1, 2, 3))
     for step in range(60):
         if step == replaced_at:
             voters.start(replaced, 900 + replaced)

@@ -128,7 +128,8 @@ def test_moving_leaders_off_a_slow_disk_does_not_raise_if_a_leadership_was_just_
     orders = cluster.create_topic("orders").partitions[0].group
     leader = cluster.leader(orders)
     cluster.pass_time(5)
-    node_core, group = cluster.node_core(leader), cluster.group(leader, orders)
+    node_core = cluster.node_core(leader)
+    group = cluster.group(leader, orders)
     me, other = (cluster.group(number, orders).me for number in (leader, cluster.others(leader)[0]))
     group.node.propose(EntryKind.DATA, None, 1)
     group.node.step(Heartbeat(other, me, Term(group.node.term + 1), LogIndex(0)), Tick(0))

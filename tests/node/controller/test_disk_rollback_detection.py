@@ -136,7 +136,8 @@ def test_leader_notices_outlast_a_full_buffer_of_frames(monkeypatch: pytest.Monk
     monkeypatch.setattr(disk_rollback_detection, "FRAMES_HELD_MAX", 1)
     with running() as cluster:
         topic = cluster.create_topic("orders", partitions=3, replicas=1)
-        core, sender = cluster.node_core(2), cluster.process(1)
+        core = cluster.node_core(2)
+        sender = cluster.process(1)
         witness = core.epochs._witnesses.pop(sender.info.store)
         notices = [LeaderNotice(one.group, Term(99), NodeId(1), (NodeId(1),), 1) for one in topic.partitions]
 

@@ -33,7 +33,8 @@ LOG_BYTES = 500
 
 def truncating(nodes: int = 3) -> Nodes:
     cluster = Nodes(nodes)
-    cluster.plan.metadata_log_bytes, cluster.plan.metadata_held_bytes = LOG_BYTES, 0
+    cluster.plan.metadata_log_bytes = LOG_BYTES
+    cluster.plan.metadata_held_bytes = 0
     return cluster
 
 
@@ -178,7 +179,8 @@ def test_node_whose_stored_metadata_was_deleted_rebuilds_it_from_its_peers(clust
     truncate(cluster)
     damaged = cluster.others(cluster.leader())[0]
     catch_up(cluster, damaged)
-    generation, store = cluster.group(damaged).generation, cluster.nodes[damaged].store
+    generation = cluster.group(damaged).generation
+    store = cluster.nodes[damaged].store
     rows = list(store.state(generation, StateKind.METADATA))
     store.write([PutState(generation, StateKind.METADATA, key, None) for key, _ in rows])
     store.sync()

@@ -16,7 +16,8 @@ from tests.support.steps import tracing
 
 pytestmark = pytest.mark.extended
 
-FEW, MANY = SMALL_MOVES_AT_ONCE, 3 * SMALL_MOVES_AT_ONCE
+FEW = SMALL_MOVES_AT_ONCE
+MANY = 3 * SMALL_MOVES_AT_ONCE
 
 
 class Cost(NamedTuple):
@@ -32,7 +33,8 @@ def repair(partitions: int) -> Cost:
         lost = cluster.others(controller)[0]
         cluster.replace_disk(lost, store=4711)
         cluster.pass_time(3)
-        operation, began = ask(cluster, "repair_node", NodeId(lost)), cluster.agenda.now
+        operation = ask(cluster, "repair_node", NodeId(lost))
+        began = cluster.agenda.now
         with tracing() as calls:
             while cluster.image(controller).operations[operation.id].state is not OperationState.DONE:
                 assert cluster.agenda.now - began < 60 * SECOND, cluster.describe()

@@ -62,7 +62,8 @@ def test_replica_move_adds_the_target_and_deletes_the_source(cluster: Nodes, whi
 def test_replica_moved_back_to_a_former_node_keeps_its_term_and_does_not_vote_until_caught_up(cluster: Nodes) -> None:
     topic = cluster.create_topic("orders")
     group = topic.partitions[0].group
-    down, back = topic.partitions[0].replicas[1].node, spare(cluster, topic)
+    down = topic.partitions[0].replicas[1].node
+    back = spare(cluster, topic)
     until_over(cluster, move(cluster, topic, down, back))
     cluster.until(lambda: cluster.node_core(down).replicas.group(group) is None)
     term = cluster.node_core(down).replicas.tombstones.term(group)
@@ -82,7 +83,8 @@ def test_replica_moved_back_to_a_former_node_keeps_its_term_and_does_not_vote_un
 
 def test_replica_move_survives_repeated_controller_restarts(cluster: Nodes) -> None:
     topic = cluster.create_topic("orders")
-    source, target = topic.partitions[0].replicas[0].node, spare(cluster, topic)
+    source = topic.partitions[0].replicas[0].node
+    target = spare(cluster, topic)
     operation = move(cluster, topic, source, target)
     for _ in range(5):
         leader = cluster.leader()
@@ -95,7 +97,8 @@ def test_replica_move_survives_repeated_controller_restarts(cluster: Nodes) -> N
 def test_stalled_replica_move_can_be_cancelled(cluster: Nodes) -> None:
     topic = cluster.create_topic("orders")
     group = topic.partitions[0].group
-    source, target = topic.partitions[0].replicas[0].node, spare(cluster, topic)
+    source = topic.partitions[0].replicas[0].node
+    target = spare(cluster, topic)
     cluster.leader(group)
     controller = cluster.leader()
     if controller == target:
@@ -131,7 +134,8 @@ def test_moved_replica_catches_up_by_snapshot_if_the_log_was_trimmed(cluster: No
 
     cluster.finish(process, fill())
     cluster.until(lambda: cluster.group(cluster.leader(group), group).row.raft_start > 10)
-    source, target = topic.partitions[0].replicas[0].node, spare(cluster, topic)
+    source = topic.partitions[0].replicas[0].node
+    target = spare(cluster, topic)
     assert until_over(cluster, move(cluster, topic, source, target)).state is OperationState.DONE
     newcomer = cluster.group(target, group)
     assert newcomer.row.raft_start > 10, "it never had what lies before"
@@ -235,7 +239,8 @@ def test_repair_node_replaces_the_old_disk_in_every_raft_group(cluster: Nodes) -
 def test_replica_move_is_cancelled_when_the_target_disk_is_replaced(cluster: Nodes) -> None:
     topic = cluster.create_topic("orders")
     group = topic.partitions[0].group
-    source, target = topic.partitions[0].replicas[0].node, spare(cluster, topic)
+    source = topic.partitions[0].replicas[0].node
+    target = spare(cluster, topic)
     cluster.leader(group)
     controller = cluster.leader()
     if controller == target:

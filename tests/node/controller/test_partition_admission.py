@@ -51,7 +51,8 @@ def test_topic_creation_is_rejected_if_it_would_overload_a_busy_node(
     late_ms: int, present: int, partitions: int, is_refused: bool
 ) -> None:
     made, _ = capacity({2: late_ms})
-    decided, before = [topic(partitions)], dict.fromkeys(NODES, Load(present))
+    decided = [topic(partitions)]
+    before = dict.fromkeys(NODES, Load(present))
     if not is_refused:
         assert made.expect(decided, before) is decided
         return

@@ -34,7 +34,8 @@ def cluster() -> Iterator[Nodes]:
 def log(monkeypatch: pytest.MonkeyPatch) -> list[tuple[str, int, GroupId]]:
     """Record every replica that is created or removed from now on, as (event, node, group)."""
     happened: list[tuple[str, int, GroupId]] = []
-    create, drop = ReplicaManager.create, ReplicaManager.drop
+    create = ReplicaManager.create
+    drop = ReplicaManager.drop
 
     def creating(
         self: ReplicaManager,

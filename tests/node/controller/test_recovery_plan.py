@@ -31,7 +31,8 @@ def survivor(
     reads: bool = True,
 ) -> SurvivingReplica:
     """Build a surviving replica. `log` is the term and the index of its last entry."""
-    last_term, last = Term(log[0]), LogIndex(log[1])
+    last_term = Term(log[0])
+    last = LogIndex(log[1])
     return SurvivingReplica(disk(number), GroupId(group), Term(term), last_term, last, membership, leads, votes, reads)
 
 

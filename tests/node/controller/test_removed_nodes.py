@@ -30,7 +30,8 @@ def remove(cluster: Nodes, node: int) -> None:
 def add_again(cluster: Nodes, node: int, store: int) -> None:
     """Add a removed node back with an empty disk."""
     cluster.replace_disk(node, store)
-    leader, entry = cluster.leader(), cluster.nodes[node].config.entry
+    leader = cluster.leader()
+    entry = cluster.nodes[node].config.entry
     cluster.do(
         leader, cluster.node_core(leader).operations.add_node(NodeId(node), entry.host, entry.peer_port, TIMEOUT_MS)
     )
@@ -41,7 +42,8 @@ def test_removed_nodes_peer_requests_are_rejected() -> None:
     with running(nodes=4) as cluster:
         gone = cluster.others(cluster.leader())[0]
         remove(cluster, gone)
-        core, other = cluster.node_core(gone), NodeId(cluster.leader())
+        core = cluster.node_core(gone)
+        other = NodeId(cluster.leader())
         with pytest.raises(PreconditionFailed, match=message("node-was-removed-from-cluster", node=gone)):
             cluster.do(gone, core.dispatcher._forwarder.own(other, SURVEY.name, b"", 1_000))
         with pytest.raises(NotReady, match=message("cannot-forward-calls-to-other-nodes")):  # its clients fail over

@@ -146,7 +146,8 @@ def test_replication_factor_change_is_rejected_if_a_partitions_only_replica_is_d
 
 
 def test_replication_factor_dry_run_lists_new_replicas_and_changes_nothing(cluster: Nodes) -> None:
-    before, leader = cluster.create_topic("orders", partitions=2, replicas=1), cluster.leader()
+    before = cluster.create_topic("orders", partitions=2, replicas=1)
+    leader = cluster.leader()
     operations = cluster.node_core(leader).operations
     outlook = cluster.do(
         leader, operations.change_replication_factor("orders", 3, TIMEOUT_MS, validate_only=True)
@@ -182,7 +183,8 @@ def test_replication_factor_change_is_gated_by_the_cluster_version(cluster: Node
 
 def test_deleting_a_topic_cancels_its_replication_factor_change(cluster: Nodes) -> None:
     cluster.create_topic("orders", replicas=1)
-    operation, leader = ask(cluster, "change_replication_factor", "orders", 3), cluster.leader()
+    operation = ask(cluster, "change_replication_factor", "orders", 3)
+    leader = cluster.leader()
     cluster.do(leader, cluster.at(leader).delete_topic("orders", TIMEOUT_MS))
     assert until_over(cluster, operation).state is OperationState.CANCELLED
 
@@ -190,7 +192,8 @@ def test_deleting_a_topic_cancels_its_replication_factor_change(cluster: Nodes) 
 def test_delayed_replica_removal_is_rejected_after_its_operation_is_cancelled(cluster: Nodes) -> None:
     cluster.create_topic("orders")
     leader = cluster.leader()
-    groups, delayed = cluster.node_core(leader).operations._groups, []
+    groups = cluster.node_core(leader).operations._groups
+    delayed = []
     send = groups.change
 
     async def delay_removals(*command: Any) -> None:
@@ -212,9 +215,11 @@ def test_delayed_replica_removal_is_rejected_after_its_operation_is_cancelled(cl
 
 def test_stale_reassignment_step_does_not_remove_replicas_of_a_later_change(cluster: Nodes) -> None:
     cluster.create_topic("orders")
-    operation, leader = ask(cluster, "change_replication_factor", "orders", 1), cluster.leader()
+    operation = ask(cluster, "change_replication_factor", "orders", 1)
+    leader = cluster.leader()
     cluster.until(lambda: topic_of(cluster).partitions[0].move is not None)
-    image, partition = cluster.image(leader), topic_of(cluster).partitions[0]
+    image = cluster.image(leader)
+    partition = topic_of(cluster).partitions[0]
     until_over(cluster, operation)
     topic = change(cluster, 3)
     cluster.do(leader, cluster.node_core(leader).operations._move(image, operation, partition))

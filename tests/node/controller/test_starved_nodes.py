@@ -14,7 +14,8 @@ from tests.node.controller.nodes import Nodes, running
 pytestmark = pytest.mark.extended
 
 PARTITIONS = 150
-TURN_MICROS, STEP_MICROS = 5_000, 8_000
+TURN_MICROS = 5_000
+STEP_MICROS = 8_000
 
 
 class Starvation:

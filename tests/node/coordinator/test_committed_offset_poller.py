@@ -192,7 +192,8 @@ def test_peer_request_for_committed_offsets_of_a_topic_not_yet_known_fails_as_no
     cluster.begin(LIMIT)
     at = cluster.coordinators()[0]
     leader = cluster.leader(at)
-    positions, next_id = cluster.node_core(leader)._positions, cluster.image(leader).next_topic_id
+    positions = cluster.node_core(leader)._positions
+    next_id = cluster.image(leader).next_topic_id
     asked = groups_pb2.ReadPositionsRequest(coordinator=at, topic_ids=[cluster.topic.topic_id])
     cluster.do(leader, positions.handle(asked, 1_000))
     asked.topic_ids.append(next_id)

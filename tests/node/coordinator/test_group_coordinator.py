@@ -225,7 +225,8 @@ async def test_coordinator_with_stale_metadata_keeps_assignments_and_offsets(
 async def test_group_coordinator_raises_not_ready_for_a_new_topic_until_it_has_updated_its_assignments(
     setting: Setting,
 ) -> None:
-    later, setting.image = setting.image, image_of()
+    later = setting.image
+    setting.image = image_of()
     await setting.beat(AT, "a")
     with pytest.raises(NotReady):
         setting.coordinator.expect_followed(AT, [ORDERS.topic_id])

@@ -124,7 +124,8 @@ def test_batch_overtaken_by_its_transactions_end_marker_is_rejected(
     """The coordinator has confirmed that the batch belongs to the open transaction, but the marker arrives before that
     response. Nothing would ever end the transaction that the batch would open."""
     transaction = cluster.take_over()
-    enlisted, enlist = cluster.enlist(transaction), TransactionClient.enlist
+    enlisted = cluster.enlist(transaction)
+    enlist = TransactionClient.enlist
     end = transactions_pb2.EndTransactionRequest(transaction=transaction, keep_epoch=True).SerializeToString()
 
     async def overtaken(self: TransactionClient, *request: Any) -> None:

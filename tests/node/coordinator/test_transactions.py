@@ -77,7 +77,8 @@ def test_kafka_fetch_has_no_offset_gaps_at_aborted_transactions(cluster: Cluster
         request = broker_pb2.FetchRequest(topic="orders", partition=0, offset=offset, kafka_batches=True)
         answer = cluster.call("Broker.Fetch", request, broker_pb2.FetchResponse)
         assert answer.next_offset == answer.high_watermark == 8
-        values, position = [], offset
+        values = []
+        position = offset
         for batch in answer.batches:
             assert batch.base_offset <= position
             records = decode_records(batch.header, batch.records)
@@ -344,7 +345,8 @@ def test_next_transaction_starts_as_soon_as_the_previous_ones_commit_markers_are
         ended = await coordinator.end(at, "billing", known, 10_000, commit=True, keep_epoch=False)
         return (ended.producer_id, ended.epoch), took_s
 
-    known, slowest_s = (transaction.producer_id, transaction.producer_epoch), 0.0
+    known = (transaction.producer_id, transaction.producer_epoch)
+    slowest_s = 0.0
     for step in range(60):
         known, took_s = cluster.do(node, begin_and_end(known, step / 10_000))
         slowest_s = max(slowest_s, took_s)

@@ -21,7 +21,8 @@ from tests.support.messages import says
 from tests.support.monitoring.explaining import snapshot
 
 KEY = (1, 7)
-LONG, SHORT = timedelta(minutes=40), timedelta(seconds=20)
+LONG = timedelta(minutes=40)
+SHORT = timedelta(seconds=20)
 
 
 def fake(**fields: object) -> Any:
@@ -120,7 +121,8 @@ def test_lagging_consumer_group_is_slow_if_it_committed_recently_and_otherwise_s
 
 
 def test_queue_monitoring_counts_the_dead_letters_of_the_last_ten_minutes() -> None:
-    trends, now = QueueTrends(), QueueSample(parked=7)
+    trends = QueueTrends()
+    now = QueueSample(parked=7)
     trends.add({KEY: replace(now, parked=3, recent=[1])})
     assert trends.parked_lately(KEY, now) == 5, "one was parked just before this node led"
     for _ in range(1, SAMPLES):

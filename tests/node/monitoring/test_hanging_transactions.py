@@ -13,7 +13,8 @@ from raftmq.node.broker.dispatch.deadlines import CallContext
 from raftmq.node.monitoring.hanging_transactions import HangingTransaction, Position, find_holding
 from raftmq.v1 import broker_pb2, transactions_pb2
 
-OPEN, COMMITTING = transactions_pb2.TRANSACTION_STATE_OPEN, transactions_pb2.TRANSACTION_STATE_COMMITTING
+OPEN = transactions_pb2.TRANSACTION_STATE_OPEN
+COMMITTING = transactions_pb2.TRANSACTION_STATE_COMMITTING
 HERE = Position("orders", 2, 40)
 
 

@@ -48,7 +48,8 @@ def test_metric_history_overwrites_samples_when_the_clock_goes_back() -> None:
 def test_merging_metric_histories_of_nodes_sums_rates_and_takes_the_maximum_lag() -> None:
     """Rates are added, and durations take the maximum. A node contributes nothing to the intervals that it has no
     samples for."""
-    early, late = history_of((7, 1.0), (8, 2.0), (9, 3.0)).to_proto(), history_of((9, 10.0), (10, 20.0)).to_proto()
+    early = history_of((7, 1.0), (8, 2.0), (9, 3.0)).to_proto()
+    late = history_of((9, 10.0), (10, 20.0)).to_proto()
     joined = join([early, monitoring_pb2.History(), late])
     assert values(joined, "records_in") == [1.0, 2.0, 13.0, 20.0]
     assert values(joined, "lag_ms") == [1.0, 2.0, 10.0, 20.0]

@@ -60,7 +60,8 @@ async def test_previewed_admin_change_can_be_applied_only_by_its_creator_while_s
 
 async def test_user_over_the_limit_of_pending_admin_change_previews_evicts_only_their_own_oldest(guarded: Node) -> None:
     allow(guarded, Rule("billing", EXCHANGE, "events", int(Operation.ALTER)))
-    others, first = await make_plan(guarded, ADMIN), await make_plan(guarded, BILLING)
+    others = await make_plan(guarded, ADMIN)
+    first = await make_plan(guarded, BILLING)
     for _ in range(PLANS_MAX):
         await make_plan(guarded, BILLING)
     await called(guarded, "Plans.ApplyPlan", others, ADMIN)

@@ -73,7 +73,9 @@ LIMITS = {
     "both": (1, {"message-ttl": 45_000, "max-length": 5}),
 }
 """The prefetch limit, or 0 for none, and the policy. Each pair of the three limits occurs in all four combinations."""
-RUN_S, REPORTED_BY_S, RECOVERY_S = 130, 110, 60
+RUN_S = 130
+REPORTED_BY_S = 110
+RECOVERY_S = 60
 
 
 class Cell(NamedTuple):
@@ -111,16 +113,21 @@ class Run:
     """The application of one cell."""
 
     def __init__(self, cluster, client, cell):
-        self.cell, self.workload = cell, WORKLOADS[cell.workload]
+        self.cell = cell
+        self.workload = WORKLOADS[cell.workload]
         self.application = APPLICATIONS[cell.protocol](cluster, client, cell.name)
-        self.tasks, self.acknowledged, self.rejects = [], 0, False
+        self.tasks = []
+        self.acknowledged = 0
+        self.rejects = False
         self._attempts = Counter()
 
     async def create(self, stack):
-        application, settings = self.application, self.workload.settings or {}
+        application = self.application
+        settings = self.workload.settings or {}
         policy = (self.workload.policy or {}) | LIMITS[self.cell.limits][1]
         if "lease_ms" in settings and application.group == "amqp":  # AMQP has no leases.
-            policy, settings = policy | {"alert-after": settings["lease_ms"]}, {}
+            policy = policy | {"alert-after": settings["lease_ms"]}
+            settings = {}
         if policy:
             await application.client.policies.set(self.cell.name, f"^{self.cell.name}$", policy)
         await application.create(stack)
@@ -176,7 +183,8 @@ class Run:
 
     async def follow(self, step, call):
         """Do what a step of the diagnosis says."""
-        client, words = self.application.client, shlex.split(step.command)
+        client = self.application.client
+        words = shlex.split(step.command)
         if words[1:3] == ["queue", "set"]:
             assert words[3:5] == [self.cell.name, self.application.group]
             await self.application.alter(**QUEUE_GROUP_SETTINGS.parse(words[5:]))

@@ -12,7 +12,8 @@ from tests.core.partition.queues.build import GROUP, Partition
 
 
 def test_message_trace_shows_the_delivery_and_labels_an_ack_made_in_a_transaction() -> None:
-    partition, entries = Partition(), list[LogEntry]()
+    partition = Partition()
+    entries = list[LogEntry]()
     apply = partition.machine.apply
     partition.machine.apply = lambda entry: entries.append(entry) or apply(entry)  # type: ignore[func-returns-value, method-assign]
     partition.publish(1)

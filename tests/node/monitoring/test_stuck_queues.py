@@ -166,7 +166,8 @@ async def run_stream(cluster):
 @pytest.fixture(scope="module")
 def observed():
     with front_end_cluster() as cluster:
-        sim, first = cluster.sim, cluster.sim.nodes[1]
+        sim = cluster.sim
+        first = cluster.sim.nodes[1]
 
         async def start(work):
             return asyncio.create_task(work)
@@ -223,7 +224,8 @@ def test_share_group_without_a_consumer_raises_a_queue_alert(observed):
 
 @pytest.mark.parametrize(("protocol", "kind"), CASES)
 def test_stuck_queue_cause_appears_in_list_alerts_and_metrics(observed, protocol, kind):
-    row, cause = observed.rows[name_of(protocol, kind)], CAUSES[kind]
+    row = observed.rows[name_of(protocol, kind)]
+    cause = CAUSES[kind]
     assert wire.QueueState.Name(row.state) == f"QUEUE_STATE_{cause}"
     is_stuck = cause != "HEALTHY"
     assert (row.topic in observed.alerts) == is_stuck
@@ -256,7 +258,8 @@ def test_queue_list_sorted_by_state_puts_the_worst_first(observed):
 
 
 def states_of(backlogs):
-    progress, found = QueueProgress(), []
+    progress = QueueProgress()
+    found = []
     for number, backlog in enumerate(backlogs):
         progress.add(1 + 10_000 * number, 10, {(1, 1): backlog}, {(1, 1): 10_000 * number}.get)
         found.append(wire.QueueState.Name(progress.latest[1, 1].state).removeprefix("QUEUE_STATE_"))

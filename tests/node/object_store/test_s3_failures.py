@@ -29,7 +29,8 @@ async def serving(handle: Callable[[Any], Awaitable[web.StreamResponse]], **opti
 
 
 async def test_s3_upload_sends_a_checksum_and_scales_its_timeout_with_its_size() -> None:
-    clock, checksums = LoopClock(), []
+    clock = LoopClock()
+    checksums = []
 
     async def handle(request: web.BaseRequest) -> web.Response:
         checksums.append(request.headers.get("x-amz-checksum-sha256"))
@@ -45,7 +46,8 @@ async def test_s3_upload_sends_a_checksum_and_scales_its_timeout_with_its_size()
 
 async def test_interrupted_s3_download_resumes_where_it_stopped(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("raftmq.node.object_store.s3.RETRIES", 0)
-    data, starts = Random(1).randbytes(2_000_000), []
+    data = Random(1).randbytes(2_000_000)
+    starts = []
 
     async def handle(request: web.BaseRequest) -> web.StreamResponse:
         starts.append(start := request.http_range.start)

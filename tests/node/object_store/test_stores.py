@@ -134,7 +134,9 @@ async def test_hung_file_system_object_store_frees_the_memory_of_queued_writes_t
     class Data(bytearray):
         """Bytes that allow a weak reference."""
 
-    store, mounted, kept = DirectoryStore(tmp_path, timeout_s=0.02), threading.Event(), []
+    store = DirectoryStore(tmp_path, timeout_s=0.02)
+    mounted = threading.Event()
+    kept = []
     monkeypatch.setattr(store, "_put", lambda path, data: mounted.wait())
 
     async def put() -> None:

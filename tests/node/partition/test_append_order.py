@@ -21,7 +21,8 @@ def partition():
 def test_append_does_not_overtake_those_that_waited_for_the_new_leaders_first_entry(partition, is_busy):
     old = partition.lead
     new = partition.others(old)[0]
-    host, sent = partition.host(new), []
+    host = partition.host(new)
+    sent = []
     replicas = partition.node_core(new).replicas
     flow = Flow(host.scheduler, "ann", "connection")
 

@@ -142,7 +142,8 @@ def test_min_in_sync_is_checked_on_arrival_and_again_before_the_append(world: Wo
     world.run(3_000)
     others = sorted({1, 2, 3} - {leader})
     start_in_flight_request(world, leader)
-    strict, lenient = world.gather(leader, b"s", min_in_sync=3), world.gather(leader, b"l", min_in_sync=2)
+    strict = world.gather(leader, b"s", min_in_sync=3)
+    lenient = world.gather(leader, b"l", min_in_sync=2)
     dead = world.nodes[NodeId(others[0])].info
     world.nodes[NodeId(leader)].replicas.on_peer_lost(dead.node, dead.boot)
     assert world.run(5_000, lambda: bool(strict and lenient))

@@ -112,7 +112,8 @@ def test_disabling_compaction_keeps_existing_records_until_retention(table: Tabl
 
 def test_log_compaction_stops_at_the_first_undelivered_queue_message_but_not_at_a_dead_letter() -> None:
     with formed(Queue()) as queue:
-        leader, compact = queue.leader(), TopicSettings(cleanup_policy="compact")
+        leader = queue.leader()
+        compact = TopicSettings(cleanup_policy="compact")
         spec = CreateTopic("orders", partitions=1, replication_factor=3, settings=compact)
         queue.do(leader, queue.at(leader).create_topic(spec, 20_000))
         queue.do(leader, queue.at(leader).queue_groups.set(SetQueueGroup("orders", "workers"), 10_000))

@@ -115,7 +115,8 @@ def test_incremental_log_compaction_gives_the_same_segment_for_any_order_of_step
         rng = Random(seed)
         log = random_log(rng, 40)
         end = log.next_index
-        deletions, start = rng.randint(0, log.next_offset), rng.randint(0, log.next_offset // 2)
+        deletions = rng.randint(0, log.next_offset)
+        start = rng.randint(0, log.next_offset // 2)
         rows = []
         for generation in GENERATIONS:
             found = CompactedSegment(log)
@@ -243,7 +244,8 @@ class CompactingStore(MemoryStore):
 
     def read_batches(self, generation: Generation, offset: Offset, end: Offset, max_bytes: int) -> list[BatchRow]:
         if self.moves is not None:
-            moves, self.moves = self.moves, None
+            moves = self.moves
+            self.moves = None
             moves()
         return super().read_batches(generation, offset, end, max_bytes)
 

@@ -29,7 +29,8 @@ def _eager(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_all_replicas_compact_to_the_same_latest_record_per_key(world: World) -> None:
-    leader, table = world.elect(), Table(world)
+    leader = world.elect()
+    table = Table(world)
     world.compact(Compaction(delete_retention_ms=60_000))
     fill(table, leader, Random(1), 60)
     world.run(2 * TRIM_INTERVAL)
@@ -51,11 +52,13 @@ def test_all_replicas_compact_to_the_same_latest_record_per_key(world: World) ->
 
 def test_compaction_result_is_still_applied_if_records_were_appended_meanwhile(world: World) -> None:
     """A partition takes records all the time, so each round would otherwise discard the slice that is being built."""
-    leader, table = world.elect(), Table(world)
+    leader = world.elect()
+    table = Table(world)
     world.compact(Compaction())
     fill(table, leader, Random(1), 30)
     assert world.run(4 * TRIM_INTERVAL, lambda: world.group(leader).compaction_state.is_due(world.group(leader)))
-    group, store = world.group(leader), world.nodes[NodeId(leader)].store
+    group = world.group(leader)
+    store = world.nodes[NodeId(leader)].store
     while (order := begin_step(group)) is None:
         world.run(1)
     made = make_slice(store, order)
@@ -68,7 +71,8 @@ def test_compaction_result_is_still_applied_if_records_were_appended_meanwhile(w
 
 def test_offline_follower_receives_the_compacted_segment_by_snapshot() -> None:
     world = World(held_bytes_max=0).create_group()
-    leader, table = world.elect(), Table(world)
+    leader = world.elect()
+    table = Table(world)
     fill(table, leader, Random(2), 5)
     down = next(number for number in world.nodes if number != leader)
     world.run(1_000)
@@ -90,7 +94,8 @@ def test_resumed_snapshot_transfer_converges_if_the_sender_compacted_away_an_abo
     """The state is sent last, by a replica that may meanwhile have compacted and forgotten earlier aborted
     transactions."""
     world = World(held_bytes_max=0).create_group()
-    leader, table = NodeId(world.elect()), Table(world)
+    leader = NodeId(world.elect())
+    table = Table(world)
     down = next(number for number in world.nodes if number != leader)
     fill(table, leader, Random(2), 5)
     world.run(1_000)
@@ -133,10 +138,12 @@ def test_compacted_segments_stay_correct_under_random_crashes_and_link_failures(
     rng = Random(seed)
     world = World(seed=seed, held_bytes_max=rng.choice((0, 1 << 30))).create_group()
     world.compact(Compaction(delete_retention_ms=rng.choice((0, 20_000)), min_dirty_percent=rng.choice((0, 50))))
-    world.part_bytes, world.fold_delay = 300, 300
+    world.part_bytes = 300
+    world.fold_delay = 300
     for node in world.nodes.values():
         node.maintenance.tune(trim_interval=500, waited_for=3_000)
-    leader, table = world.elect(), Table(world)
+    leader = world.elect()
+    table = Table(world)
     for _ in range(12):
         fill(table, leader, rng, rng.randint(1, 12))
         world.run(rng.randint(0, 3_000))

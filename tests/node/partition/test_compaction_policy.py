@@ -16,7 +16,8 @@ EAGER = Compaction(min_dirty_percent=0)
 
 def extents(*sizes: int) -> Extents:
     """Return extents with one single-record entry per size, one second apart and starting at 1,000 ms."""
-    log, found = LogBuilder(), Extents()
+    log = LogBuilder()
+    found = Extents()
     for number, size in enumerate(sizes, 1):
         found.add(log.data(1, payload=bytes(size), wall_ms=1_000 * number))
     return found
@@ -32,7 +33,8 @@ def plan(found: Extents, wanted: Compaction = EAGER, **changes: int) -> tuple[in
 
 
 def test_newest_batch_is_compacted_once_the_partition_is_idle() -> None:
-    found, wanted = extents(*[10] * 5), Compaction(max_lag_ms=1, includes_newest=True)
+    found = extents(*[10] * 5)
+    wanted = Compaction(max_lag_ms=1, includes_newest=True)
     assert plan(found, wanted, little_ms=LITTLE_MS, wall_ms=5_000 + LITTLE_MS - 1) == (4, 5)
     assert plan(found, wanted, little_ms=LITTLE_MS, wall_ms=5_000 + LITTLE_MS) == (5, 6)
     assert plan(found, wanted, most=4) == (4, 5)
@@ -50,7 +52,8 @@ def test_newest_batch_is_not_compacted_at_an_older_cluster_version() -> None:
 
 
 def test_compaction_spares_the_newest_data_batch_even_if_raft_noop_entries_follow_it() -> None:
-    log, found = LogBuilder(), Extents()
+    log = LogBuilder()
+    found = Extents()
     for entry in (log.data(1), log.data(1), log.noop(), log.noop()):
         found.add(entry)
     assert plan(found) == (1, 2)

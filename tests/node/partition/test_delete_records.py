@@ -51,7 +51,8 @@ def test_delete_records_trims_the_log_on_every_replica(partition: Partition) -> 
 
 
 def test_replica_reports_log_indexes_and_offsets_as_no_longer_stored_after_delete_records(partition: Partition) -> None:
-    replicas, group = partition.node_core(partition.lead).replicas, partition.group(partition.lead, GROUP)
+    replicas = partition.node_core(partition.lead).replicas
+    group = partition.group(partition.lead, GROUP)
     generation = group.generation
     assert replicas.stores(generation, index=1, offset=0)
     delete(partition, RECORDS)

@@ -40,7 +40,8 @@ def entries(counts: list[int], wall_ms: int = 0) -> list[LogEntry]:
     """Entries with the given numbers of records, one millisecond apart."""
     made: list[LogEntry] = []
     for position, count in enumerate(counts):
-        kind, payload = EntryKind.DATA if count else EntryKind.COMMAND, b"x" * SIZE * count
+        kind = EntryKind.DATA if count else EntryKind.COMMAND
+        payload = b"x" * SIZE * count
         before = made[-1] if made else None
         made.append(sealed(before, kind=kind, count=count, wall_ms=wall_ms + position, payload=payload))
     return made
@@ -94,7 +95,10 @@ def test_drop_oldest_leaves_a_backlog_within_all_limits(
 
 def test_estimated_size_and_age_of_a_small_backlog_are_accurate_in_a_long_log() -> None:
     """A week of log, of which the last ten seconds are unread: 1,000 records in as many entries."""
-    log, extents, old, new = LogBuilder(), Extents(), b"x" * 6_000, b"x"
+    log = LogBuilder()
+    extents = Extents()
+    old = b"x" * 6_000
+    new = b"x"
     now = 0
     for _ in range(7 * 24 * 60):
         now += 60_000
@@ -102,7 +106,8 @@ def test_estimated_size_and_age_of_a_small_backlog_are_accurate_in_a_long_log() 
     for _ in range(3_000):
         now += 10
         extents.add(log.data(1, payload=new, wall_ms=now))
-    end, size = Offset(log.next_offset), log.entries[-1].stored_bytes
+    end = Offset(log.next_offset)
+    size = log.entries[-1].stored_bytes
     depth = measured(extents, Offset(end - 1_000), end, 0, now)
     assert 7_000 <= depth.age_ms <= 10_000
     assert 1_000 * size <= depth.bytes <= 1_300 * size
@@ -110,7 +115,8 @@ def test_estimated_size_and_age_of_a_small_backlog_are_accurate_in_a_long_log() 
 
 def test_backlog_age_of_restored_records_counts_from_the_restore() -> None:
     """Otherwise a backup that is older than the limit would be dropped at once, or would block writes to its topic."""
-    log, extents = LogBuilder(), Extents()
+    log = LogBuilder()
+    extents = Extents()
     extents.add(log.data(1, wall_ms=1_000))
     extents.restored_ms = 90_000
     limit = DepthLimit(max_age_ms=5_000, overflow=Overflow.DROP_OLDEST)

@@ -93,7 +93,8 @@ def test_lease_expires_despite_repeated_restarts_of_all_nodes(leased: LeaseQueue
 @pytest.mark.quick
 def test_replicated_logical_clock_of_a_partition_does_not_advance_without_a_leader(leased: LeaseQueue) -> None:
     leased.pass_time(10)
-    before, survivor = leased.log_tick_s, leased.others(leased.lead)[0]
+    before = leased.log_tick_s
+    survivor = leased.others(leased.lead)[0]
     stopped = leased.others(survivor)
     for number in stopped:
         leased.stop(number)

@@ -29,7 +29,8 @@ def test_retention_trims_all_replicas_equally_and_keeps_readable_records(world: 
     assert world.run(1_000, world.equal)
     for number in (1, 2, 3):
         check_disk(world, number)
-    store, group = world.nodes[NodeId(leader)].store, world.group(leader)
+    store = world.nodes[NodeId(leader)].store
+    group = world.group(leader)
     assert store.read_batches(group.generation, Offset(40), Offset(41), 1)[0].base_offset == 40
 
 
@@ -121,7 +122,8 @@ def test_read_failure_halts_a_replica_only_if_repeated_and_the_entry_was_not_tri
     world.retain(Retention(size_bytes=1))
     fill(world, leader, 20)
     world.run(2 * TRIM_INTERVAL)
-    group, replicas = world.group(leader), world.nodes[NodeId(leader)].replicas
+    group = world.group(leader)
+    replicas = world.nodes[NodeId(leader)].replicas
     assert group.row.raft_start > 10
 
     def order(first: int) -> ReadOrder:

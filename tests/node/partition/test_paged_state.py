@@ -115,8 +115,10 @@ def test_read_ahead_size_doubles_while_stored_dead_letters_are_read_from_disk_in
     cluster.park_ids(COUNT)
     cluster.until_trimmed()
     cluster.pass_time(1)
-    lead, reads = cluster.lead, list[int]()
-    held, store = cluster.node_core(lead).queues.driver(GROUP).held, cluster.nodes[lead].store
+    lead = cluster.lead
+    reads = list[int]()
+    held = cluster.node_core(lead).queues.driver(GROUP).held
+    store = cluster.nodes[lead].store
     read = store.state_values
     monkeypatch.setattr(store, "state_values", lambda *what: reads.append(len(what[2])) or read(*what))
     for offset in (200, 100, *range(15)):
@@ -139,7 +141,8 @@ def test_a_replica_whose_state_cannot_be_read_is_rebuilt(cluster: LargeState, mo
 
     cluster.park_ids(COUNT)
     follower = cluster.others(cluster.lead)[0]
-    damaged, store = cluster.group(follower, GROUP).generation, cluster.nodes[follower].store
+    damaged = cluster.group(follower, GROUP).generation
+    store = cluster.nodes[follower].store
     state = store.state
     monkeypatch.setattr(store, "state", lambda of, *rest: unreadable() if of == damaged else state(of, *rest))
     with pytest.raises(DataLoss):
@@ -150,7 +153,9 @@ def test_a_replica_whose_state_cannot_be_read_is_rebuilt(cluster: LargeState, mo
 
 @pytest.mark.parametrize("written", range(7))
 def test_replica_state_scan_sees_unflushed_writes_but_not_writes_made_after_it_began(written: int) -> None:
-    generation, kind, store = Generation(1), StateKind.PRODUCER, MemoryStore(node=NodeId(1), store_id=StoreId(1))
+    generation = Generation(1)
+    kind = StateKind.PRODUCER
+    store = MemoryStore(node=NodeId(1), store_id=StoreId(1))
     store.write([PutState(generation, kind, key, b"old") for key in (b"a", b"c", b"d", b"f", b"g")])
     ops: list[WriteOp] = [
         PutState(generation, kind, b"b", b"dropped"),

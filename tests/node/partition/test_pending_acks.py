@@ -10,7 +10,8 @@ def wait_for(acks: Acks, index: int, answers: list[Ack | RaftmqError], deadline:
 
 
 def test_waiting_produces_are_released_in_log_order_separately_for_each_acks_level() -> None:
-    waits, answers = PendingAcks(), list[Ack | RaftmqError]()
+    waits = PendingAcks()
+    answers = list[Ack | RaftmqError]()
     for index in (7, 5, 6):
         waits.add(wait_for(Acks.QUORUM, index, answers))
     waits.add(wait_for(Acks.ALL, 5, answers))
@@ -20,7 +21,8 @@ def test_waiting_produces_are_released_in_log_order_separately_for_each_acks_lev
 
 
 def test_produce_timeout_reports_applied_if_its_entry_committed_and_unknown_otherwise() -> None:
-    waits, answers = PendingAcks(), list[Ack | RaftmqError]()
+    waits = PendingAcks()
+    answers = list[Ack | RaftmqError]()
     waits.add(wait_for(Acks.ALL, 5, answers))
     waits.add(wait_for(Acks.ALL, 6, answers))
     waits.expire(Tick(99), LogIndex(5))
@@ -35,7 +37,8 @@ def test_produce_timeout_reports_applied_if_its_entry_committed_and_unknown_othe
 
 
 def test_lost_leadership_fails_each_pending_produce_once_with_an_unknown_outcome() -> None:
-    waits, answers = PendingAcks(), list[Ack | RaftmqError]()
+    waits = PendingAcks()
+    answers = list[Ack | RaftmqError]()
     for acks in (Acks.LEADER, Acks.QUORUM, Acks.ALL):
         waits.add(wait_for(acks, 5, answers))
     waits.lose_leadership("node 2 leads now", LogIndex(4))
@@ -47,7 +50,8 @@ def test_lost_leadership_fails_each_pending_produce_once_with_an_unknown_outcome
 
 
 def test_next_produce_timeout_ignores_produces_that_already_completed() -> None:
-    waits, answers = PendingAcks(), list[Ack | RaftmqError]()
+    waits = PendingAcks()
+    answers = list[Ack | RaftmqError]()
     first = wait_for(Acks.QUORUM, 5, answers, deadline=10)
     waits.add(first)
     waits.add(wait_for(Acks.QUORUM, 6, answers, deadline=20))
@@ -57,7 +61,8 @@ def test_next_produce_timeout_ignores_produces_that_already_completed() -> None:
 
 
 def test_completed_produces_do_not_accumulate_in_the_timeout_queue() -> None:
-    waits, answers = PendingAcks(), list[Ack | RaftmqError]()
+    waits = PendingAcks()
+    answers = list[Ack | RaftmqError]()
     for index in range(1, 2_000):
         waits.add(wait_for(Acks.QUORUM, index, answers, deadline=1_000_000))
         for wait in waits.reached(Acks.QUORUM, LogIndex(index)):

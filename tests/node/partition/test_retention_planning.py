@@ -142,7 +142,8 @@ batches = st.lists(st.tuples(st.integers(-1, 3000), st.integers(0, 5000)), min_s
 def test_retention_never_trims_retained_or_needed_entries_of_a_random_log(
     drawn: list[tuple[int, int]], age_ms: int, size_bytes: int, needed_from: int, held: int
 ) -> None:
-    wall_ms, timed = 0, []
+    wall_ms = 0
+    timed = []
     for size, pause in drawn:
         wall_ms += pause if pause < 500 else 0
         timed.append((size, wall_ms))

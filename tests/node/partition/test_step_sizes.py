@@ -31,7 +31,8 @@ from tests.support.steps import LongestStep, longest_step
 
 pytestmark = pytest.mark.extended
 
-SMALL, LARGE = 1_024, 4_096
+SMALL = 1_024
+LARGE = 4_096
 GROWTH_MAX = 1.25
 ABORTED_SHARE = 8
 ENTRY_LINES = 100
@@ -107,7 +108,8 @@ def measure_pages(size: int, run: Run) -> None:
 
 def retain_nothing(cluster: LargeState) -> None:
     """Let retention remove all records, which must take one check of the leader however many trims it needs."""
-    maintenance, machine = cluster.node_core(cluster.lead).maintenance, cluster.machine
+    maintenance = cluster.node_core(cluster.lead).maintenance
+    machine = cluster.machine
     start = machine.log_start_offset
     maintenance.apply_to(GROUP, Retention(age_ms=1), None, None)
     cluster.until(lambda: machine.log_start_offset > start)
@@ -201,7 +203,8 @@ def steps() -> Iterator[dict[int, dict[str, LongestStep]]]:
 def test_longest_event_loop_callback_of_each_operation_does_not_grow_with_state_size(
     steps: dict[int, dict[str, LongestStep]], operation: str
 ) -> None:
-    small, large = steps[SMALL][operation], steps[LARGE][operation]
+    small = steps[SMALL][operation]
+    large = steps[LARGE][operation]
     assert 0 < large.lines <= GROWTH_MAX * small.lines, large.function
 
 

@@ -68,7 +68,8 @@ def test_ack_and_publish_blocked_by_a_full_queue_is_admitted_in_fifo_order_with_
     claims = full.fill()
     first = full.hand_over(claims[2])
     full.pass_time(1)
-    loop, host = full.process(full.lead).loop, full.host(full.lead)
+    loop = full.process(full.lead).loop
+    host = full.host(full.lead)
     second = loop.create_task(append(host, GROUP, batch(), Acks.ALL, 2, 20_000, None, LIMIT))
     full.pass_time(3)
     assert not first.done()

@@ -47,10 +47,8 @@ async def test_ack_and_publish_calls_waiting_behind_a_lease_extension_append_in_
     before = asyncio.create_task(driver.execute([Extend(GROUP, LeaseId(1), SECRET, 400)], LIMIT_MS))
     await asyncio.sleep(0)
     await asyncio.sleep(0)  # it is in progress
-    first, second = (
-        start_ack_and_publish(host, publish_request(0, b"one")),
-        start_ack_and_publish(host, publish_request(1, b"two")),
-    )
+    first = start_ack_and_publish(host, publish_request(0, b"one"))
+    second = start_ack_and_publish(host, publish_request(1, b"two"))
     await drive(world, before, first, second)
     assert isinstance(before.result()[0], Extended)
     answers = first.result(), second.result()

@@ -68,7 +68,8 @@ def test_many_leases_expiring_at_once_are_requeued_over_several_raft_entries(
     """A replica applies an entry in one step, and a million expiring leases in one entry would take seconds."""
     monkeypatch.setattr(state_machine, "DUE_MAX", 2)
     records = [types_pb2.Record(value=b"v", expires_at_ms=1)] * 3 + [types_pb2.Record(value=b"v")] * 20
-    lead, queues = queue.lead, queue.node_core(queue.lead).queues
+    lead = queue.lead
+    queues = queue.node_core(queue.lead).queues
     queue.do(
         lead,
         append(queue.host(lead), GROUP, check_batch(make_batch(records), max_batch_bytes=1 << 20), Acks.ALL, 2, 5_000),
@@ -76,7 +77,8 @@ def test_many_leases_expiring_at_once_are_requeued_over_several_raft_entries(
     for _ in range(20):
         received = queue.do(lead, receive(queues, queue.known, 1, 3_000))
         assert len(received.deliveries) == 1
-    group, applied = next(iter(queue.machine.queues.groups.values())), queue.machine.applied_index
+    group = next(iter(queue.machine.queues.groups.values()))
+    applied = queue.machine.applied_index
     queue.pass_time(3 + maintenance.INTERVAL_S + 0.5)
     assert (group.leases.outstanding, group.ready) == (0, 20)
     assert queue.machine.applied_index - applied >= 10
@@ -86,13 +88,15 @@ def test_scheduled_messages_that_fall_due_continuously_are_batched_into_one_raft
     """Entries must not follow back to back just because another message is due whenever one commits."""
     with formed(Queue()) as queue:
         queue.form(retention_bytes=1 << 30)
-        lead, now = queue.lead, queue.produce(queue.lead, b"now").wall_ms
+        lead = queue.lead
+        now = queue.produce(queue.lead, b"now").wall_ms
         records = [types_pb2.Record(value=b"v", deliver_at_ms=now + 2 * number) for number in range(1, 2_000)]
         batch = check_batch(make_batch(records), max_batch_bytes=1 << 20)
         queue.do(lead, append(queue.host(lead), GROUP, batch, Acks.ALL, 2, 5_000))
         queues = queue.node_core(lead).queues
         queue.do(lead, receive(queues, queue.known))
-        group, applied = next(iter(queue.machine.queues.groups.values())), queue.machine.applied_index
+        group = next(iter(queue.machine.queues.groups.values()))
+        applied = queue.machine.applied_index
         delayed = len(group.delayed)
         queue.pass_time(2)
         assert len(group.delayed) < delayed - 400
@@ -109,7 +113,8 @@ def test_log_is_trimmed_while_dead_letters_keep_arriving(queue: Queue) -> None:
 
 def _take(queue: Queue, name: str, most: int) -> int:
     """Receive and acknowledge a group's messages, and return their number."""
-    lead, queues = queue.lead, queue.node_core(queue.lead).queues
+    lead = queue.lead
+    queues = queue.node_core(queue.lead).queues
     group = next(group for group in queue.image(lead).queue_groups.values() if group.name == name)
     received = queue.do(lead, receive(queues, group, most))
     claims = tokens_of(received)
@@ -203,7 +208,8 @@ def _redrive_and_ack(queue: Queue, offset: int) -> None:
 
 def test_cancelling_a_scheduled_message_is_idempotent(queue: Queue) -> None:
     """A caller that retries after a lost response must not be told that the message was already delivered."""
-    lead, far_ms = queue.lead, 4_000_000_000_000
+    lead = queue.lead
+    far_ms = 4_000_000_000_000
     queues = queue.node_core(lead).queues
     records = [types_pb2.Record(value=b"later", deliver_at_ms=far_ms), types_pb2.Record(value=b"now")]
     work = append(

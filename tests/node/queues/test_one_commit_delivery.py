@@ -57,7 +57,9 @@ def flow():
 def test_ack_piggybacked_on_a_long_poll_commits_together_with_the_next_record_and_its_lease(flow):
     first = flow.deliver(flow.wait(), b"first")
     node = flow.group(flow.lead, GROUP).node
-    before, task, commits = node.last_index, flow.wait(first), set()
+    before = node.last_index
+    task = flow.wait(first)
+    commits = set()
     assert (node.last_index, flow.acknowledged) == (before, 0)
     flow.begin(flow.lead, b"second")
     flow.until(lambda: commits.add(node.commit_index) or task.done())
@@ -98,7 +100,8 @@ def test_ack_sent_with_a_long_poll_commits_at_once_if_its_lease_is_short_or_it_m
 @pytest.mark.quick
 def test_deposed_leader_fails_a_waiting_receive_and_never_delivers_the_uncommitted_record(flow):
     old = flow.lead
-    task, driver = flow.wait(), flow.node_core(old).queues.driver(GROUP)
+    task = flow.wait()
+    driver = flow.node_core(old).queues.driver(GROUP)
     flow.cut_off(old)
     lost = flow.begin(old, b"lost")
     flow.pass_time(MOMENT_S)
@@ -113,7 +116,8 @@ def test_deposed_leader_fails_a_waiting_receive_and_never_delivers_the_uncommitt
 
 @pytest.mark.parametrize("is_lease_in_flight", [False, True])
 def test_deposed_leader_reports_the_committed_acks_of_a_waiting_receive(flow, is_lease_in_flight):
-    old, task = flow.lead, flow.wait(flow.deliver(flow.wait(), b"first"))
+    old = flow.lead
+    task = flow.wait(flow.deliver(flow.wait(), b"first"))
     flow.pass_time(ACK_LINGER_MS / 1000 + MOMENT_S)
     assert flow.acknowledged == 1
     flow.cut_off(old)

@@ -187,7 +187,8 @@ def test_queue_size_and_age_limits_count_only_unacked_messages(
 def test_blocked_producer_resumes_when_a_queue_message_is_acked(limited: LimitedQueue) -> None:
     limited.limit_to(DepthLimit(max_records=2, overflow=Overflow.BLOCK))
     limited.put(batch(2))
-    vain, waiting = limited.send(batch(), timeout_ms=2_000), limited.send(batch(), timeout_ms=30_000)
+    vain = limited.send(batch(), timeout_ms=2_000)
+    waiting = limited.send(batch(), timeout_ms=30_000)
     limited.until(vain.done)
     assert isinstance(vain.exception(), QueueFull)
     assert not waiting.done()

@@ -40,25 +40,35 @@ from raftmq.v1 import types_pb2
 
 pytestmark = pytest.mark.extended
 
-PARTITION, QUEUE = GroupId(5), QueueId(7)
-PLAIN, KEYED = types_pb2.Record(), types_pb2.Record(key=b"k")
+PARTITION = GroupId(5)
+QUEUE = QueueId(7)
+PLAIN = types_pb2.Record()
+KEYED = types_pb2.Record(key=b"k")
 SCHEDULED = types_pb2.Record(key=b"k", deliver_at_ms=10**12)
 
 
 class Partition:
     """A partition with `count` equal records on disk, in batches of `batch`. It is also its leader's driver."""
 
-    id, term, mean_record_bytes, evicted_below, restore_gap = PARTITION, 3, 1, 0, NEVER_RESTORED
-    is_cached, cache_share = False, 1_000_000
+    id = PARTITION
+    term = 3
+    mean_record_bytes = 1
+    evicted_below = 0
+    restore_gap = NEVER_RESTORED
+    is_cached = False
+    cache_share = 1_000_000
 
     def __init__(self, count, record=PLAIN, batch=None, added_from=0, **settings):
-        self.queues, self.extents = Queues(), Extents()
+        self.queues = Queues()
+        self.extents = Extents()
         self.machine = SimpleNamespace(queues=self.queues, prioritized_below=0, next_offset=count, manifest=Manifest())
-        self.next_offset, self.now = Offset(count), 1
+        self.next_offset = Offset(count)
+        self.now = 1
         self.context = SettingsContext(1, CLUSTER_VERSION)
         self._record, self._batch = record, batch or count
         self.entropy = Random(0).randbytes
-        self.entries, self.reads = deque(), deque()
+        self.entries = deque()
+        self.reads = deque()
         self.leader = QueueLeader(self, lambda: None)
         self.group = self.leader.group(
             QueueGroupRecord(QUEUE, 1, "workers", QueueSettings(**settings), added_from=GroupId(added_from))
@@ -112,7 +122,8 @@ class Partition:
 
     def commit(self):
         entry = self.entries.popleft()
-        ops, now = tuple(one.op for one in entry if one.op is not None), Now(*self.stamp())
+        ops = tuple(one.op for one in entry if one.op is not None)
+        now = Now(*self.stamp())
         self.leader.outputs.applied(entry, self.queues.apply(QueueCommand(ops), now, Bounds(0, self.next_offset)))
         return ops
 
@@ -195,7 +206,8 @@ def test_queue_leader_loads_a_very_large_batch_in_parts():
 
 def test_failed_read_fails_pending_receives_unless_the_records_were_trimmed():
     partition = Partition(100, SCHEDULED)
-    call, error = partition.receive(), OffsetOutOfRange("the record is gone")
+    call = partition.receive()
+    error = OffsetOutOfRange("the record is gone")
     partition.run()
     partition.advance()
     partition.queues.trim(Offset(50), Now(1, 1), makes_room=True)
@@ -209,12 +221,14 @@ def test_failed_read_fails_pending_receives_unless_the_records_were_trimmed():
 
 
 def test_receive_byte_limit_uses_each_messages_size_not_the_batch_mean():
-    large, small = types_pb2.Record(value=bytes(100_000)), types_pb2.Record(value=b"x")
+    large = types_pb2.Record(value=bytes(100_000))
+    small = types_pb2.Record(value=b"x")
 
     async def at(offset):
         return DecodedBatch(Offset(offset - offset % 1000), [large, *[small] * 999], 1, 103_000)
 
-    partition, leased = Partition(50_000), Leased(Granted(LeaseId(3), 1_000, range(0, 50_000, 1000), {}), b"secret")
+    partition = Partition(50_000)
+    leased = Leased(Granted(LeaseId(3), 1_000, range(0, 50_000, 1000), {}), b"secret")
     deliveries = asyncio.run(read_deliveries(partition.group, SimpleNamespace(at=at), leased, 250_000))
     assert [delivery.offset for delivery in deliveries] == [0, 1000, 2000]
     assert [(op.kind, op.offsets) for op in partition.run()] == [(SettleKind.RELEASE, list(range(3000, 50_000, 1000)))]
@@ -251,7 +265,8 @@ def test_pending_receive_fails_instead_of_returning_empty_if_its_queue_is_paused
 
 
 def test_queue_delivery_rate_limit_is_split_again_when_the_partition_count_changes():
-    partition, shares = Partition(1, drain_per_s=10), []
+    partition = Partition(1, drain_per_s=10)
+    shares = []
     for partitions, version in ((3, 3), (3, 4), (3, 4), (2, 4), (4, 4), (4, 6), (4, 6)):
         partition.context = SettingsContext(partitions, version)
         partition.group.configure()
@@ -291,8 +306,12 @@ def test_under_random_queue_events_each_receive_is_answered_once_and_no_lease_is
     rng = Random(seed)
     settings = rng.choice([{}, {"single_active_worker": True}, {"message_ttl_ms": 3_000}, {"ordered_by_key": True}])
     partition = Partition(0, KEYED, batch=1, **settings)
-    group, outputs, may_refuse = partition.group, partition.leader.outputs, seed % 2
-    calls, responses, attempts = [], Counter(), 0
+    group = partition.group
+    outputs = partition.leader.outputs
+    may_refuse = seed % 2
+    calls = []
+    responses = Counter()
+    attempts = 0
 
     def receive():
         nonlocal attempts
@@ -352,7 +371,9 @@ def test_closing_the_queue_leader_answers_each_call_once_and_starts_no_work(sett
 def close_at_random(rng, settings, is_deleted):
     partition = Partition(3, batch=1, **settings)
     partition.is_cached = rng.random() < 0.5
-    group, outputs, answers = partition.group, partition.leader.outputs, []
+    group = partition.group
+    outputs = partition.leader.outputs
+    answers = []
     group.configure()
     partition.run()
 

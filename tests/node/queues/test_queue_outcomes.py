@@ -73,7 +73,8 @@ async def test_interrupted_redrive_returns_its_partial_count(monkeypatch: pytest
     world = leased(records=20)
     group = group_of(world)
     await drive(world, park_all(group))
-    asked, real = 0, group.driver.execute
+    asked = 0
+    real = group.driver.execute
 
     async def ask(*arguments):
         nonlocal asked
@@ -100,7 +101,8 @@ async def test_redrive_near_its_deadline_starts_no_more_batches_and_returns_a_pa
     group = group_of(world)
     await drive(world, park_all(group))
     clock = LoopClock()
-    real, late = group.driver.execute, clock.at_call(2, LIMIT_MS / 1000 - 1)
+    real = group.driver.execute
+    late = clock.at_call(2, LIMIT_MS / 1000 - 1)
 
     async def ask(*arguments):
         answer = await real(*arguments)

@@ -58,7 +58,8 @@ def test_listing_dead_letters_that_await_forwarding_returns_their_offsets_and_re
 
 
 def test_peek_marks_messages_that_wait_for_an_earlier_message_with_the_same_key(queue: Queue) -> None:
-    lead, ordered = queue.lead, QueueSettings(ordered_by_key=True)
+    lead = queue.lead
+    ordered = QueueSettings(ordered_by_key=True)
     queue.do(lead, queue.at(lead).queue_groups.delete("orders", "workers", 10_000))
     queue.do(lead, queue.at(lead).queue_groups.set(SetQueueGroup("orders", "workers", ordered), 10_000))
     queue.pass_time(2)  # until the partition has heard of it

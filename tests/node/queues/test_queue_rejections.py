@@ -201,7 +201,9 @@ def test_queue_call_on_a_follower_raises_not_leader(queue: TwoMessageQueue) -> N
 
 def test_ack_has_an_unknown_outcome_without_a_quorum_or_after_lost_leadership(queue: TwoMessageQueue) -> None:
     mine = queue.take()
-    lead, queues, known = queue.lead, queue.queues, queue.known
+    lead = queue.lead
+    queues = queue.queues
+    known = queue.known
     queue.hang_followers()
     with pytest.raises(DeadlineExceeded) as late:
         queue.do(lead, settle(queues, known, mine[:1], SettleKind.ACK, 50))
@@ -217,7 +219,8 @@ def test_ack_has_an_unknown_outcome_without_a_quorum_or_after_lost_leadership(qu
 
 def test_deleting_a_queue_group_fails_waiting_receives(queue: TwoMessageQueue) -> None:
     mine = queue.take()
-    lead, known = queue.lead, queue.known
+    lead = queue.lead
+    known = queue.known
     waiting: asyncio.Task[Any] = queue.process(lead).loop.create_task(receive(queue.queues, known, 1, 1_000, 60_000))
     queue.pass_time(1)
     leader = queue.leader()

@@ -90,7 +90,8 @@ def test_receive_releases_its_new_lease_if_the_piggybacked_ack_fails(queue: Retr
         queue.produce(queue.lead, value)
     first = queue.ask("a")
     tokens = [DeliveryToken(delivery.lease, delivery.offset, first.secret) for delivery in first.deliveries]
-    acks, request = SettleRequest(tokens, SettleKind.ACK, timeout_ms=0), ReceiveRequest("w", 2, 1 << 20, LEASE_MS)
+    acks = SettleRequest(tokens, SettleKind.ACK, timeout_ms=0)
+    request = ReceiveRequest("w", 2, 1 << 20, LEASE_MS)
     work = ask(queue.node_core(queue.lead).queues, queue.known, lambda group: group.receive(request, acks))
     task = queue.process(queue.lead).loop.create_task(work)
     queue.until(task.done)
@@ -136,7 +137,8 @@ def test_retry_of_a_cancelled_receive_leases_no_messages(queue: RetryQueue) -> N
 def test_cancelled_receive_does_not_release_messages_taken_over_by_its_retry(queue: RetryQueue) -> None:
     queue.produce(queue.lead, b"0")
     request = ReceiveRequest("w", 2, 1 << 20, LEASE_MS, 20_000, "a")
-    loop, queues = queue.process(queue.lead).loop, queue.node_core(queue.lead).queues
+    loop = queue.process(queue.lead).loop
+    queues = queue.node_core(queue.lead).queues
     first, second = (loop.create_task(ask(queues, queue.known, lambda group: group.receive(request))) for _ in range(2))
     loop.call_soon(lambda: loop.call_soon(first.cancel))
     queue.until(second.done)

@@ -32,7 +32,8 @@ from tests.support.replica.queue_records import compressed, garbage
 
 MIB = 1024 * 1024
 MOST = 16 * MIB
-SMALLEST, LARGEST = -(2**63), 2**63 - 1
+SMALLEST = -(2**63)
+LARGEST = 2**63 - 1
 
 
 def held_in(held: dict[int, bytes]) -> Held:
@@ -119,8 +120,10 @@ async def test_record_cache_is_shared_by_partitions_and_expires_idle_batches() -
     async def read(offset: Offset, _: int) -> list[BatchRow]:
         return [row(offset, batch)]
 
-    clock, cache = LoopClock(), RecordCache(40_000)
-    first, second = Records(read, held_in({}), cache), Records(read, held_in({}), cache)
+    clock = LoopClock()
+    cache = RecordCache(40_000)
+    first = Records(read, held_in({}), cache)
+    second = Records(read, held_in({}), cache)
     one = await first.at(Offset(0))
     assert one is not None
     assert 25_000 < one.memory < 40_000, "decoded, small records take much more than in the log"

@@ -53,7 +53,8 @@ class LeasedPartition:
 
     def end(self, epoch: int) -> list[Any]:
         """Commit the transaction, which moves its producer to `epoch`."""
-        time, answers = self.world.time, list[Any]()
+        time = self.world.time
+        answers = list[Any]()
         end = TransactionEnd(SHOP, epoch, commit=True, coordinator=1)
         assert self.leader.end_transaction(end, time.tick(), time.wall_ms(), time.tick() + 5_000, answers.append)  # type: ignore[arg-type]
         return answers

@@ -77,7 +77,8 @@ async def test_damage_found_by_a_backup_read_is_reported_and_repaired(world: Wor
 
 
 async def test_log_trimmed_during_a_backup_read_is_not_treated_as_damage(world: World) -> None:
-    group, tries = world.group(1), list[LogIndex]()
+    group = world.group(1)
+    tries = list[LogIndex]()
 
     class Trimmed(Disk):
         async def read_entries(self, generation: Generation, first: LogIndex, last: LogIndex, max_bytes: int) -> Any:

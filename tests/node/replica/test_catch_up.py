@@ -20,7 +20,8 @@ def catch_up():
         for _ in range(100):
             world.produce(1, b"x", timeout=60_000)
         world.run(50)
-    follower, progress = world.group(3), []
+    follower = world.group(3)
+    progress = []
 
     def has_caught_up():
         progress.append((follower.node.last_index, follower.machine.applied_index))

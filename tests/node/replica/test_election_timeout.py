@@ -15,7 +15,8 @@ from tests.support.replica.world import World
 
 pytestmark = pytest.mark.extended
 
-LEAST, INTERVAL = 1000, 100
+LEAST = 1000
+INTERVAL = 100
 NODES = [NodeId(number) for number in (2, 3)]
 SLOW, QUICK = (ReplicaId(node, StoreId(node)) for node in NODES)
 
@@ -213,7 +214,8 @@ def test_isolated_leader_steps_down_although_it_pauses(pause, times):
 
 
 def test_leader_waits_longer_before_stepping_down_only_if_it_or_most_followers_are_cpu_starved() -> None:
-    me, node = ReplicaId(NodeId(1), StoreId(1)), Node()
+    me = ReplicaId(NodeId(1), StoreId(1))
+    node = Node()
     timeout = node.adaptive_timeout = AdaptiveTimeout(RaftConfig(LEAST, INTERVAL), node.heartbeats, me)
     node.hear(SLOW, 300)
     node.hear(QUICK, 30)

@@ -50,7 +50,8 @@ def kill_and_notify(world: World, number: int) -> None:
 
 
 def test_concurrent_elections_are_limited_and_every_group_gets_a_leader() -> None:
-    world, most = World(), 0
+    world = World()
+    most = 0
     world.run(500)
     create(world, MANY, everyone(world))
 
@@ -80,7 +81,8 @@ def test_surviving_nodes_share_a_dead_nodes_raft_leaderships_evenly_without_spli
 def test_unwinnable_elections_do_not_delay_other_groups() -> None:
     world = World()
     world.run(500)
-    me, unknown = world.nodes[NodeId(1)].replica, {ReplicaId(NodeId(n), StoreId(n)) for n in (8, 9)}
+    me = world.nodes[NodeId(1)].replica
+    unknown = {ReplicaId(NodeId(n), StoreId(n)) for n in (8, 9)}
     create(world, MANY, frozenset({me, *unknown}))
     world.create_group()
     assert world.run(300, lambda: all_have_leaders(world, [GROUP]))

@@ -16,9 +16,11 @@ def entries(*counts: int, first: int = 1, walls: Sequence[int] = ()) -> list[Log
     """Entries with the given numbers of records, where 0 makes a no-op. `walls` are their timestamps."""
     made: list[LogEntry] = []
     for position, count in enumerate(counts):
-        kind, payload = EntryKind.DATA if count else EntryKind.NOOP, b"x" * 100 * count
+        kind = EntryKind.DATA if count else EntryKind.NOOP
+        payload = b"x" * 100 * count
         wall_ms = walls[position] if walls else 0
-        before, index = made[-1] if made else None, first + position
+        before = made[-1] if made else None
+        index = first + position
         made.append(sealed(before, index=index, kind=kind, count=count, wall_ms=wall_ms, payload=payload))
     return made
 
@@ -125,14 +127,17 @@ SIZE = entries(1)[0].size + ENTRY_OVERHEAD_BYTES
 
 
 def test_single_raft_group_may_use_the_whole_memory_budget_of_the_log_cache() -> None:
-    budget, group = EntryCacheBudget(10 * SIZE), FakeReplica(1, 10)
+    budget = EntryCacheBudget(10 * SIZE)
+    group = FakeReplica(1, 10)
     budget.used(group)
     assert group.tail.bytes == budget.total == 10 * SIZE
 
 
 def test_entry_cache_budget_evicts_from_the_least_recently_used_group_first() -> None:
     budget = EntryCacheBudget(10 * SIZE)
-    idle, middle, busy = FakeReplica(1, 4), FakeReplica(2, 4), FakeReplica(3, 4)
+    idle = FakeReplica(1, 4)
+    middle = FakeReplica(2, 4)
+    busy = FakeReplica(3, 4)
     for group in (idle, middle, busy):
         budget.used(group)
     assert [group.tail.bytes // SIZE for group in (idle, middle, busy)] == [2, 4, 4]
@@ -145,7 +150,9 @@ def test_entry_cache_budget_evicts_from_the_least_recently_used_group_first() ->
 
 def test_log_cache_over_its_memory_limit_evicts_only_unpinned_entries() -> None:
     budget = EntryCacheBudget(4 * SIZE)
-    stuck, free, busy = FakeReplica(1, 3, kept=3), FakeReplica(2, 3), FakeReplica(3, 3, kept=3)
+    stuck = FakeReplica(1, 3, kept=3)
+    free = FakeReplica(2, 3)
+    busy = FakeReplica(3, 3, kept=3)
     for group in (stuck, free, busy):
         budget.used(group)
     assert [group.tail.bytes // SIZE for group in (stuck, free, busy)] == [3, 0, 3]

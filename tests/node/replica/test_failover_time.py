@@ -41,10 +41,12 @@ def isolate_leader(cluster: FrontEndCluster, how: Cut) -> int:
 
 async def pauses(cluster: FrontEndCluster, how: Cut, send_through: Callable[[int], Awaitable[object]]) -> list[float]:
     """Cut off the leader four times, and return how long a send through another node took each time."""
-    loop, found = asyncio.get_running_loop(), []
+    loop = asyncio.get_running_loop()
+    found = []
     for _ in range(4):
         await asyncio.sleep(5)
-        leader, began = isolate_leader(cluster, how), loop.time()
+        leader = isolate_leader(cluster, how)
+        began = loop.time()
         await send_through(leader % len(NODES) + 1)
         found.append(loop.time() - began)
         await asyncio.sleep(began + 10 - loop.time())
@@ -115,7 +117,8 @@ async def time_until_rejection(cluster: FrontEndCluster) -> float:
         await asyncio.sleep(5)
         channel = grpc._router.metadata.node(isolate_leader(cluster, Cut.DROP))
         await asyncio.sleep(ACCEPTS_S)
-        began, request = loop.time(), broker_pb2.ProduceRequest(topic="orders", records=[{"value": b"x"}])
+        began = loop.time()
+        request = broker_pb2.ProduceRequest(topic="orders", records=[{"value": b"x"}])
         with pytest.raises(NoLeader, match="lost its quorum"):
             await channel.call(rpc_methods.PRODUCE, request, timeout_ms=30_000)
         return loop.time() - began

@@ -8,7 +8,8 @@ from raftmq.common.ids import BootCount, GroupId, NodeId, ReplicaId, StoreId, Te
 from raftmq.node.io_interfaces import LedSet, NodeHeartbeat, NodeHeartbeatAck, PeerInfo
 from raftmq.node.replica.liveness.heartbeats import NEVER, NodeHeartbeats, SenderStatus
 
-G, H = GroupId(7), GroupId(8)
+G = GroupId(7)
+H = GroupId(8)
 
 
 class Node:
@@ -35,7 +36,8 @@ def exchange(leader: Node, follower: Node, now: int) -> tuple[NodeHeartbeat, lis
 
 
 def pair() -> tuple[Node, Node]:
-    leader, follower = Node(1), Node(2)
+    leader = Node(1)
+    follower = Node(2)
     for node in (leader, follower):
         node.terms[G] = Term(4)
     leader.beats.lead(G, Term(4), {NodeId(2)})
@@ -68,10 +70,15 @@ def test_node_heartbeat_to_an_older_release_lists_all_raft_groups_it_leads_inste
 @pytest.mark.parametrize("seed", range(20))
 def test_follower_learns_which_raft_groups_a_peer_leads_despite_lost_or_repeated_heartbeats(seed: int) -> None:
     rng, (leader, follower) = Random(seed), pair()
-    there, beats, acks = follower.info.node, [], []
-    led, versions, changes = {G: Term(4)}, {0: {}}, 0
+    there = follower.info.node
+    beats = []
+    acks = []
+    led = {G: Term(4)}
+    versions = {0: {}}
+    changes = 0
     for step in range(1, 1_000):
-        group, chance = GroupId(rng.randrange(1, 200 if seed % 2 else 9)), rng.random()
+        group = GroupId(rng.randrange(1, 200 if seed % 2 else 9))
+        chance = rng.random()
         if chance < 0.2:
             led[group] = Term(rng.randrange(1, 4))
             leader.beats.lead(group, led[group], {there})

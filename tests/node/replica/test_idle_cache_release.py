@@ -57,7 +57,8 @@ async def test_caches_are_released_once_after_the_node_becomes_idle() -> None:
 
 @pytest.mark.parametrize("expires", [False, True])
 async def test_cache_that_is_still_needed_is_released_later_and_does_not_hold_back_the_others(expires):
-    held, downloads = FakeCaches(), FakeCaches()
+    held = FakeCaches()
+    downloads = FakeCaches()
     held.entries = downloads.entries = 5 * WORTH_BYTES
     downloads.has_reader = True
     held.idle = IdleMemory(lambda: 0, held.flush, [held, downloads], held.failures.append)

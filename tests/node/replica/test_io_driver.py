@@ -106,7 +106,8 @@ class FakeReplicas:
             raise self.error
         self.rounds += 1
         self.went.set()
-        reads, self.reads = self.reads, []
+        reads = self.reads
+        self.reads = []
         return (self.due.pop(0) if self.due else None), reads
 
     def persisted(self, done: Round) -> None:
@@ -146,7 +147,8 @@ class DriverHarness:
     """A driver between the fake replicas and the fake store."""
 
     def __init__(self) -> None:
-        self.disk, self.pump = FakeStore(), FakeReplicas()
+        self.disk = FakeStore()
+        self.pump = FakeReplicas()
         self.failures: list[BaseException] = []
         self.failed = asyncio.Event()
         self.turns = 0
@@ -161,7 +163,8 @@ class DriverHarness:
         """Keep the scheduler busy for `count` turns, of which the first `appending` have input for the replicas.
         Return the rounds that were made before the last turn."""
         flow = Flow(self.scheduler, "ann", "1")
-        before, made = self.pump.rounds, asyncio.Future()
+        before = self.pump.rounds
+        made = asyncio.Future()
 
         def turn(number):
             self.turns += 2

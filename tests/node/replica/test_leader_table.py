@@ -48,7 +48,8 @@ def test_leader_table_ignores_a_replayed_announcement_with_a_lower_sequence_numb
     leading = LeaderTable(
         NodeId(1), FrozenClock(), NodeHeartbeats(lambda group: None), Barriers(), ReplicaEvents(), NO_APPLICATION, 100
     )
-    first, second = replace(notice(3, 2, 2, 3), sequence=7), replace(notice(3, 2, 1, 2, 3), sequence=8)
+    first = replace(notice(3, 2, 2, 3), sequence=7)
+    second = replace(notice(3, 2, 1, 2, 3), sequence=8)
     for each in (first, second, first):
         (piece,) = encode_frame(Frame(notices=(each,)))
         leading.learn(*decode_frame(parse_frame(piece.data), replica(2), replica(1)).frame.notices)

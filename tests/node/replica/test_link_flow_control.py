@@ -22,7 +22,8 @@ from tests.support.replica.world import World
 pytestmark = pytest.mark.extended
 
 GROUPS = [GroupId(number) for number in range(1, 31)]
-LEADER, DOWN = NodeId(1), NodeId(3)
+LEADER = NodeId(1)
+DOWN = NodeId(3)
 BYTES_PER_MS = 2_000
 KIB = 1024
 
@@ -58,7 +59,8 @@ class SlowLink(World):
         def arrive() -> None:
             self.busy.discard(channel)
             self.bytes += len(data)
-            source, target = self.nodes[LEADER], self.nodes[DOWN]
+            source = self.nodes[LEADER]
+            target = self.nodes[DOWN]
             decoded = decode_frame(parse_frame(data), source.replica, target.replica)
             target.replicas.on_frame(source.info, decoded.frame)
             self._carry(channel)
@@ -82,7 +84,8 @@ class SlowLink(World):
 
     def append(self, group: GroupId, answers: list[object], size: int = 50 * KIB) -> None:
         batch = check_batch(make_batch([types_pb2.Record(value=bytes(size))]), max_batch_bytes=1024 * KIB)
-        replicas, now = self.nodes[LEADER].replicas, self.time.tick()
+        replicas = self.nodes[LEADER].replicas
+        now = self.time.tick()
         leadership = replicas.leadership(group)
         assert leadership is not None
         append = PendingAppend(request(batch, Acks.QUORUM), now, Tick(now + 10_000), answers.append)
@@ -137,7 +140,8 @@ def test_new_large_entry_reaches_a_follower_while_other_groups_still_catch_up() 
 
 
 def test_groups_with_new_entries_and_groups_that_catch_up_take_turns_on_a_full_link() -> None:
-    links, served = LinkFlowControl(lambda node, channel, more: more == 0), []
+    links = LinkFlowControl(lambda node, channel, more: more == 0)
+    served = []
     behind, busy = GROUPS[:2]
     for _ in range(5):
         links.begin()
@@ -170,7 +174,9 @@ class ChannelRecordingWorld(World):
         return leader.can_serve() and self.group(DOWN, group).node.last_index == leader.node.last_index
 
     def commit(self, group: GroupId, *sizes: int) -> None:
-        replicas, now, answers = self.nodes[LEADER].replicas, self.time.tick(), []
+        replicas = self.nodes[LEADER].replicas
+        now = self.time.tick()
+        answers = []
         for size in sizes:
             batch = check_batch(make_batch([types_pb2.Record(value=bytes(size))]), max_batch_bytes=8 * 1024 * KIB)
             append = PendingAppend(request(batch, Acks.QUORUM), now, Tick(now + 10_000), answers.append)
@@ -197,8 +203,10 @@ def test_small_append_follows_a_large_one_on_the_bulk_connection() -> None:
 
 def test_large_append_waits_until_the_small_one_before_it_has_arrived(monkeypatch) -> None:
     world = ChannelRecordingWorld()
-    follower, send = world.group(DOWN, GROUPS[0]).node, world.send
-    first, arrived = follower.last_index, {}
+    follower = world.group(DOWN, GROUPS[0]).node
+    send = world.send
+    first = follower.last_index
+    arrived = {}
 
     def recording(source: NodeId, target: NodeId, channel: Channel, frame: Frame) -> None:
         if target == DOWN:

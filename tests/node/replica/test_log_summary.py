@@ -38,14 +38,16 @@ def terms_log():
 
 @pytest.mark.parametrize("seed", range(10))
 def test_stored_log_summary_gives_the_same_sizes_and_offsets_as_a_full_log_scan(seed):
-    rng, log = Random(seed), Log()
+    rng = Random(seed)
+    log = Log()
     for _ in range(600):
         producer = rng.randint(0, 3)
         if producer and rng.random() < 0.3:
             log.finish(producer, commit=rng.random() < 0.5)
         else:
             log.write(rng.randint(1, 5), producer)
-    store, summarized = store_with(log.entries), rng.randint(1, 600)
+    store = store_with(log.entries)
+    summarized = rng.randint(1, 600)
     summarize(store, summarized)
     found = read_log(store, row(), 600)
     assert (found.stored_index, found.last) == (summarized, replace(log.entries[-1], payload=b""))
@@ -72,7 +74,8 @@ def test_log_summary_stays_correct_after_a_trim(trimmed):
 @pytest.mark.parametrize("fault", ["ahead of the state", "another log", "garbage", "empty"])
 def test_mismatched_or_corrupt_log_summary_is_ignored(fault):
     entries = terms_log()
-    store, applied = store_with(entries), 5 if fault == "ahead of the state" else 10
+    store = store_with(entries)
+    applied = 5 if fault == "ahead of the state" else 10
     whole = read_log(store, row(), applied)
     summarize(store, 7)
     if fault == "another log":
@@ -84,7 +87,9 @@ def test_mismatched_or_corrupt_log_summary_is_ignored(fault):
 
 
 def entries_read_by_a_start(cluster, monkeypatch):
-    node, scan_headers, read = cluster.nodes[1], MemoryStore.scan_headers, []
+    node = cluster.nodes[1]
+    scan_headers = MemoryStore.scan_headers
+    read = []
     generation = cluster.group(1, GROUP).generation
     node.kill()
     node.store.kill()

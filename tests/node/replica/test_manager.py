@@ -119,7 +119,8 @@ def test_follower_sends_its_append_reply_on_fsync_completion_without_another_wak
     leader = world.elect()
     world.run(1_000)
     follower = node(world, follower_of(leader))
-    group, old = world.group(int(follower.number)), world.group(leader)
+    group = world.group(int(follower.number))
+    old = world.group(leader)
     world.produce(leader, b"a")
     world.run(0)
     entry = old.entry(old.node.last_index)
@@ -147,7 +148,9 @@ def test_follower_sends_its_append_reply_on_fsync_completion_without_another_wak
 def test_fsync_completion_wakes_the_leaders_raft_loop_only_if_the_commit_index_advances(world: World) -> None:
     leader = world.elect()
     world.run(1_000, world.equal)
-    here, group, follower = node(world, leader), world.group(leader), node(world, follower_of(leader))
+    here = node(world, leader)
+    group = world.group(leader)
+    follower = node(world, follower_of(leader))
 
     def append(acks: Acks) -> tuple[list[Ack | RaftmqError], Round]:
         answers = world.produce(leader, b"a", acks=acks)
@@ -385,7 +388,8 @@ def test_raft_message_with_an_implausibly_high_term_is_dropped_but_a_plausible_t
     """One message must not exhaust the range of terms, or the group could never elect a leader again."""
     leader = world.elect()
     other = follower_of(leader)
-    peer, target = node(world, other).info, node(world, leader)
+    peer = node(world, other).info
+    target = node(world, leader)
     term = world.group(leader).node.term
     for forged in (term + TERM_JUMP_MAX + 1, 2**48, 2**63 - 1):
         for message in (
@@ -407,7 +411,8 @@ def test_raft_message_with_an_implausibly_high_term_is_dropped_but_a_plausible_t
 
 def test_raft_messages_from_a_node_outside_the_cluster_are_ignored(world: World) -> None:
     leader = world.elect()
-    target, outsider = node(world, leader), ReplicaId(NodeId(9), StoreId(109))
+    target = node(world, leader)
+    outsider = ReplicaId(NodeId(9), StoreId(109))
     term = world.group(leader).node.term
     before = world.group(leader).node.status()
     for message in (
@@ -451,7 +456,8 @@ def test_replaying_all_past_raft_frames_changes_nothing(world: World) -> None:
     world.produce(world.elect(), b"b")
     world.run(2_000)
     assert world.equal()
-    chain, term = world.group(1).end_chain, world.group(1).node.term
+    chain = world.group(1).end_chain
+    term = world.group(1).node.term
     world.send = send  # type: ignore[method-assign]
     for target, info, frame in recorded:
         world.nodes[target].replicas.on_frame(info, frame)

@@ -61,7 +61,8 @@ KINDS = "row", "payload", "index", "truncated", "missing"
 @pytest.mark.parametrize("how", KINDS)
 def test_damaged_leader_repairs_its_file_without_fetch_errors_or_an_election(cluster, how):
     lead = cluster.lead
-    replica, term = cluster.group(lead, GROUP), cluster.group(lead, GROUP).node.term
+    replica = cluster.group(lead, GROUP)
+    term = cluster.group(lead, GROUP).node.term
     damage_file(cluster, lead, how)
     assert [cluster.fetch(lead, offset).batches[0].base_offset for offset in ALL] == list(ALL)
     assert cluster.is_whole(lead)
@@ -173,7 +174,8 @@ def test_sole_replica_keeps_the_intact_records_at_the_start_of_a_truncated_segme
 
 
 def test_missing_segment_file_is_used_again_once_restored(alone):
-    name, files = alone.place(1, 5)[0], alone.nodes[1].store.disk.files
+    name = alone.place(1, 5)[0]
+    files = alone.nodes[1].store.disk.files
     alone.lose_file(1, 5)
     assert 5 in alone.lost_among(ALL)
     files.put_back(name)
@@ -219,7 +221,8 @@ def test_sole_replica_starts_without_its_last_two_segments(alone):
 
 
 def test_replica_serves_lost_records_again_when_their_segment_file_is_put_back(alone):
-    name, files = alone.place(1, RECORDS - 1)[0], alone.nodes[1].store.disk.files
+    name = alone.place(1, RECORDS - 1)[0]
+    files = alone.nodes[1].store.disk.files
     alone.lose_file(1, RECORDS - 1)
     alone.restart(1)
     assert alone.group(alone.lead, GROUP).has_stand_ins
@@ -229,7 +232,8 @@ def test_replica_serves_lost_records_again_when_their_segment_file_is_put_back(a
 
 
 def test_lost_segment_is_repaired_without_a_rebuild_despite_a_stale_stored_commit_index(cluster):
-    node, row = cluster.nodes[1], cluster.group(1, GROUP).row
+    node = cluster.nodes[1]
+    row = cluster.group(1, GROUP).row
     cluster.lose_file(1, RECORDS - 1)
     node.kill()
     node.store.write([PutReplica(replace(row, commit_index=1))])

@@ -19,7 +19,8 @@ PER_CLUSTER = 8
 
 def check(cluster, pattern):
     """Flip a bit in the header or the payload of the chosen copies, half of the time while all nodes are down."""
-    rng, offsets = Random(repr(pattern)), cluster.fill(4)
+    rng = Random(repr(pattern))
+    offsets = cluster.fill(4)
     lost = [offset for offset, copies in zip(offsets, pattern, strict=True) if all(copies)]
     restarts = rng.random() < 0.5
     for offset, copies in zip(offsets, pattern, strict=True):

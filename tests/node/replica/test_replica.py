@@ -52,7 +52,8 @@ def defer_a_commit():
     """Commit a record, and let the next append tell node 3 about that while its disk is slow."""
     world = World(commit_notify_delay=50).create_group()
     assert world.elect() == 1
-    first, follower = world.produce(1, b"a"), world.group(3)
+    first = world.produce(1, b"a")
+    follower = world.group(3)
     assert world.run(100, lambda: bool(first))
     world.slow_disk[3] = 500
     world.produce(1, b"b")
@@ -259,7 +260,8 @@ def test_lost_leader_connection_triggers_an_election_before_the_timeout(world: W
 def test_idle_group_sends_no_raft_messages_and_keeps_its_leader(world: World) -> None:
     leader = world.elect()
     world.run(5_000)
-    term, last = world.group(leader).node.term, world.group(leader).node.last_index
+    term = world.group(leader).node.term
+    last = world.group(leader).node.last_index
     sent: list[object] = []
     original = world.send
 

@@ -299,7 +299,8 @@ def test_replica_does_not_rebuild_with_a_leaders_permission_from_an_earlier_term
 
 def test_replica_rebuild_request_with_a_higher_term_is_granted_only_after_a_new_election():
     world, leader = filled()
-    follower, term = leader % 3 + 1, world.group(leader).node.term + 5
+    follower = leader % 3 + 1
+    term = world.group(leader).node.term + 5
     with pytest.raises(NotLeader):
         consent(world, leader, follower, term)
     assert world.run(10_000, until=lambda: any(world.group(number).can_serve() for number in world.nodes))
@@ -311,7 +312,8 @@ def test_replica_rebuild_request_with_a_higher_term_is_granted_only_after_a_new_
 def test_rebuild_is_refused_without_disk_space_for_a_second_copy():
     world, leader = filled()
     follower = leader % 3 + 1
-    given, replica = consent(world, leader, follower), world.group(follower)
+    given = consent(world, leader, follower)
+    replica = world.group(follower)
     with pytest.raises(PreconditionFailed):
         start_over(world, follower, given, given.stored_bytes - 1)
     assert world.group(follower) is replica

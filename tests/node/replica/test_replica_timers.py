@@ -59,7 +59,9 @@ def test_rescheduled_replica_timer_does_not_fire_at_its_old_deadline() -> None:
 
 
 def test_raft_timeouts_are_postponed_after_an_event_loop_stall_but_not_twice_in_a_row() -> None:
-    group, touched, time = FakeReplica(1, 1000), list[int](), Time()
+    group = FakeReplica(1, 1000)
+    touched = list[int]()
+    time = Time()
     hosted = cast("dict[GroupId, Replica]", {1: group})
     deadlines = ReplicaTimers(hosted, NodeHeartbeats(no_term), time, touched.append, RaftConfig())
     deadlines.reschedule(cast(Replica, group))

@@ -55,7 +55,8 @@ def test_recreated_replica_counts_toward_the_quorum_after_catching_up() -> None:
 def test_removed_replica_leaves_a_durable_tombstone_only_if_its_raft_group_still_exists() -> None:
     world = World().create_group()
     world.elect()
-    first, second = world.nodes[NodeId(1)].replicas, world.nodes[NodeId(2)].replicas
+    first = world.nodes[NodeId(1)].replicas
+    second = world.nodes[NodeId(2)].replicas
     first.drop(GROUP, lives_on=False)
     second.drop(GROUP)
     assert (first.tombstones.groups, second.tombstones.groups) == ([], [GROUP])

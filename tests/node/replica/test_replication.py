@@ -75,7 +75,9 @@ def test_follower_never_persists_applied_state_ahead_of_the_log_entries_it_came_
     leader = world.elect()
     follower = next(number for number in (1, 2, 3) if number != leader)
     world.retain(Retention(size_bytes=300))
-    store, stored, early = world.nodes[NodeId(follower)].store, 0, 0
+    store = world.nodes[NodeId(follower)].store
+    stored = 0
+    early = 0
     write = store.write
 
     def writing(ops: Sequence[WriteOp]) -> None:

@@ -39,7 +39,8 @@ def lose_everywhere(cluster, offset):
 
 
 def restore(cluster, entries, offsets=ALL):
-    restored, node = 0, cluster.up()[0]
+    restored = 0
+    node = cluster.up()[0]
     for part in entry_copies.newest_first(entries, offsets):
         copies = [cluster_pb2.LogEntryCopy(header=header, payload=payload) for header, payload in part]
         request = cluster_pb2.RestoreLostRecordsRequest(topic="orders", entries=copies)
@@ -66,7 +67,9 @@ def test_replica_that_was_down_gets_restored_records_from_the_others(cluster):
 
 @pytest.mark.quick
 def test_lost_records_are_not_restored_from_a_backup_whose_hash_chain_diverges(cluster):
-    lost, chain, other = lose_everywhere(cluster, RECORDS - 1), committed(cluster)[0].chain, []
+    lost = lose_everywhere(cluster, RECORDS - 1)
+    chain = committed(cluster)[0].chain
+    other = []
     for entry in committed(cluster)[1:]:
         fields = {name: getattr(entry, name) for name in ("index", "term", "kind", "version", "base_offset", "count")}
         wall_ms = entry.wall_ms + (entry.next_offset > lost[0])  # The two logs part where the loss begins.
@@ -107,7 +110,8 @@ def test_replicas_that_lost_an_old_format_segment_recover_its_raft_terms_from_a_
         cluster.restart(cluster.lead)
         cluster.settle()
         cluster.fill(1)
-        terms, restarted = [entry.term for entry in committed(cluster)], cluster.others(cluster.lead)
+        terms = [entry.term for entry in committed(cluster)]
+        restarted = cluster.others(cluster.lead)
         for number, node in cluster.nodes.items():
             cluster.lose_file(number, 1)
             node.logs.reader.forget()

@@ -42,7 +42,8 @@ def alone():
 
 def damage(cluster, number):
     """Flip a bit of an old record in a segment file, and return the generation."""
-    generation, node = cluster.group(number, GROUP).generation, cluster.nodes[number]
+    generation = cluster.group(number, GROUP).generation
+    node = cluster.nodes[number]
     cluster.group(number, GROUP).trim_tail(0)
     assert node.store.disk.files.damage(f"{generation}-", node.peek(generation, 5).payload, 100)
     return generation
@@ -70,8 +71,10 @@ def test_sole_replica_reports_corruption_found_by_the_scrubber_and_keeps_accepti
 
 
 def test_scrubber_does_not_treat_a_transient_read_error_as_damage(alone):
-    scrubber, store = alone.node_core(1).scrubber, alone.nodes[1].store
-    files, passes = store.disk.files, scrubber.passes
+    scrubber = alone.node_core(1).scrubber
+    store = alone.nodes[1].store
+    files = store.disk.files
+    passes = scrubber.passes
     damage(alone, 1)
     alone.until(lambda: files.failed_reads > 0)
     files.is_intact = True
@@ -105,7 +108,8 @@ def test_scrubber_is_rate_limited_and_resumes_after_a_restart(alone, monkeypatch
 
 def test_node_keeps_its_cached_cluster_metadata_while_its_metadata_replica_is_rebuilt(cluster):
     number = cluster.others(cluster.leader())[0]
-    replica, image = cluster.group(number), cluster.image(number)
+    replica = cluster.group(number)
+    image = cluster.image(number)
     cluster.process(number).post(cluster.node_core(number).replicas.damage_found, replica, "unreadable")
 
     def is_whole_again():

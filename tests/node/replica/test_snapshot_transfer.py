@@ -208,14 +208,16 @@ async def test_snapshot_sender_raises_unavailable_if_its_log_is_trimmed_and_data
     behind: tuple[World, int, int],
 ) -> None:
     world, leader, _ = behind
-    group, store = world.group(leader), world.nodes[NodeId(leader)].store
+    group = world.group(leader)
+    store = world.nodes[NodeId(leader)].store
     start = group.row.raft_start
     parts = sender(world, leader).send(GROUP, LogIndex(0))
     assert await anext(parts)
     end = group.header(LogIndex(start + 9))
     begin = TrimPoint(start, group.row.anchor.offset, group.row.anchor.wall_ms)
     store.write([TrimBefore(group.generation, begin, TrimPoint(LogIndex(start + 10), end.next_offset, end.wall_ms))])
-    row, group.row = group.row, replace(group.row, raft_start=LogIndex(start + 10))
+    row = group.row
+    group.row = replace(group.row, raft_start=LogIndex(start + 10))
     with pytest.raises(Unavailable):
         await anext(parts)
     group.row = row
@@ -230,8 +232,10 @@ async def test_leader_that_finds_its_log_corrupt_while_sending_a_snapshot_steps_
     behind: tuple[World, int, int], at: str
 ) -> None:
     world, leader, down = behind
-    group, store = world.group(leader), world.nodes[NodeId(leader)].store
-    old, applied = group.generation, group.machine.applied_index
+    group = world.group(leader)
+    store = world.nodes[NodeId(leader)].store
+    old = group.generation
+    applied = group.machine.applied_index
     group.trim_tail(0)
     assert group.tail.get(applied) is None
     parts = sender(world, leader).send(GROUP, LogIndex(0))

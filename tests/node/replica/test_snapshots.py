@@ -80,7 +80,8 @@ def test_replica_ignores_raft_messages_while_switching_to_a_snapshot() -> None:
     group = world.group(down)
     assert world.run(100, lambda: not group.status.is_running)
     before = group.node.status()
-    me, other = world.nodes[NodeId(down)].replica, world.nodes[NodeId(leader)].replica
+    me = world.nodes[NodeId(down)].replica
+    other = world.nodes[NodeId(leader)].replica
     term = Term(before.term + 9)
     group.step(RequestVote(other, me, term, LogIndex(10**6), Term(before.term + 8), transfer=True), world.time.tick())
     group.tick(Tick(world.time.now + 10**6))
@@ -107,7 +108,8 @@ def test_snapshot_membership_comes_from_its_last_membership_entry() -> None:
     head, *parts = parts_for(world, leader)
     assert isinstance(head, SnapshotHead)
     old = world.group(leader).row
-    meta, last = head.meta, parts[-3]
+    meta = head.meta
+    last = parts[-3]
     assert isinstance(last, SnapshotEntries)
     assert IncomingSnapshot(Generation(9), head, PartitionMachine).row(old).memberships == (
         (head.raft_start - 1, meta.membership),
@@ -234,7 +236,8 @@ def test_single_voter_leader_resends_install_snapshot_after_its_learner_crashes_
         world.run(20)
     assert world.run(4 * TRIM_INTERVAL, lambda: world.group(1).row.raft_start > 20)
     two.replicas.create(GROUP, Membership(frozenset()), eager=False)
-    found, now = membership.configuration(one.replicas, GROUP, world.time.tick()), world.time.tick()
+    found = membership.configuration(one.replicas, GROUP, world.time.tick())
+    now = world.time.tick()
     wanted = Membership(frozenset({one.replica}), learners=frozenset({two.replica}))
     membership.propose_membership(one.replicas, GROUP, found.index, wanted, now)
     assert world.run(5_000, lambda: _is_fetching(world, two.replica))
@@ -413,7 +416,8 @@ def test_state_from_an_interrupted_snapshot_stream_is_discarded() -> None:
     expired = (StateKind.PRODUCER, bytes(8), ProducerState(0, 0, ()).encode())
     give(world, follower, [head, *entries, SnapshotState((*state.rows, expired))])
     give(world, follower, [replace(head, first_index=LogIndex(head.meta.index + 1)), state, end])
-    group, store = world.group(follower), world.nodes[NodeId(follower)].store
+    group = world.group(follower)
+    store = world.nodes[NodeId(follower)].store
     assert world.run(1_000, lambda: group.machine.applied_index == head.meta.index)
     assert list(store.state(group.generation, StateKind.PRODUCER)) == []
     assert len(group.machine.producers) == 0

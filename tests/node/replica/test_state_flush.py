@@ -9,7 +9,8 @@ from raftmq.node.replica.log_summary import SUMMARY_EVERY_ENTRIES
 from raftmq.node.replica.replica import FLUSH_BYTES
 from tests.support.replica.world import GROUP, World
 
-CHECK_MS, DELAY_MAX_MS = 500, 10_000
+CHECK_MS = 500
+DELAY_MAX_MS = 10_000
 
 
 @pytest.fixture

@@ -57,7 +57,8 @@ def test_estimate_of_non_aborted_records_never_undercounts_and_overcounts_by_at_
 ) -> None:
     monkeypatch.setattr(undeliverable_offsets, "MERGE_EVERY", 16)
     monkeypatch.setattr(undeliverable_offsets, "PRECISION", 8)
-    log, rng = Log(), Random(seed)
+    log = Log()
+    rng = Random(seed)
     for _ in range(2_000):
         producer = rng.randrange(4)
         if producer and rng.random() < 0.4:

@@ -62,7 +62,8 @@ def test_memory_monitor_reports_pressure_only_while_resident_memory_is_near_the_
 
 
 async def test_memory_monitor_returns_freed_memory_to_the_os_when_the_process_is_near_its_limit() -> None:
-    clock, given_back = LoopClock(), threading.Event()
+    clock = LoopClock()
+    given_back = threading.Event()
     budget = MemoryBudget(100)
     watch = MemoryWatch(budget, lambda: 30 if given_back.is_set() else 90, given_back.set)
     watch.start()

@@ -34,7 +34,8 @@ def cluster() -> Iterator[FrontEndCluster]:
 
 
 def count_calls(monkeypatch: pytest.MonkeyPatch, owner: type, name: str) -> list[object]:
-    calls, method = [], getattr(owner, name)
+    calls = []
+    method = getattr(owner, name)
 
     def counted(*arguments):
         calls.append(arguments)

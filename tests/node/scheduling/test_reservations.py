@@ -56,7 +56,8 @@ def test_memory_budget_without_a_configured_limit_delays_requests_but_rejects_no
 
 
 def test_each_connection_always_gets_one_small_memory_reservation() -> None:
-    budget, flow = unlimited(), Flow(Scheduler(), "ann", "connection")
+    budget = unlimited()
+    flow = Flow(Scheduler(), "ann", "connection")
     fill(budget, "ann")
     assert Reservation(budget, Purpose.RESPONSES, flow).try_resize(SMALL_BYTES)
     assert not Reservation(budget, Purpose.RESPONSES, flow).try_resize(1)
@@ -69,7 +70,8 @@ def test_reservation_larger_than_the_memory_budget_is_admitted_alone() -> None:
 
 
 async def test_memory_reservations_are_served_in_order_and_cancelled_ones_skipped() -> None:
-    budget, served = unlimited(), []
+    budget = unlimited()
+    served = []
     held = fill(budget, "ann")
 
     async def read(number: int) -> None:
@@ -121,7 +123,8 @@ def test_caches_shrink_only_while_memory_is_low() -> None:
         def shrink(self, size: int) -> None:
             self.total = min(self.total, size)
 
-    cache, resident = Cache(), iter([200 * MB, 450 * MB])
+    cache = Cache()
+    resident = iter([200 * MB, 450 * MB])
     watch = MemoryWatch(unlimited(), lambda: next(resident), lambda: None, [cache])
     watch.look()
     assert cache.total == 100 * MB

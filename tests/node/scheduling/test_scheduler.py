@@ -150,7 +150,8 @@ async def test_quiet_connection_is_not_queued_behind_busy_ones_even_after_a_paus
 
 
 def test_stream_of_new_connections_does_not_starve_an_old_one():
-    queue, old = FairQueue(), Lane()
+    queue = FairQueue()
+    old = Lane()
     for _ in range(1_000):
         queue.add("ann", old, "old")
     served = Counter()
@@ -168,7 +169,8 @@ def test_stream_of_new_connections_does_not_starve_an_old_one():
 @pytest.mark.parametrize("users", [1, 200])
 @pytest.mark.parametrize("is_still_busy", [True, False])
 def test_wave_of_connections_with_credit_holds_up_one_without_for_a_bounded_time(users, is_still_busy):
-    queue, old = FairQueue(), Lane()
+    queue = FairQueue()
+    old = Lane()
 
     def serve():
         lane, name = queue.take()
@@ -189,7 +191,8 @@ def test_wave_of_connections_with_credit_holds_up_one_without_for_a_bounded_time
 
 def test_work_clock_does_not_count_garbage_collections():
     objects = [[] for _ in range(300_000)]
-    cpu_s, worked_s = time.thread_time(), work_time()
+    cpu_s = time.thread_time()
+    worked_s = work_time()
     gc.callbacks.append(count_collection)
     gc.collect()
     gc.callbacks.remove(count_collection)
@@ -203,7 +206,8 @@ async def test_user_whose_steps_block_without_using_cpu_time_gets_no_larger_shar
             node.paused_s += STEP_S
             await asyncio.sleep(0)
 
-    busy, blocking = node.flow("busy"), node.flow("blocking")
+    busy = node.flow("busy")
+    blocking = node.flow("blocking")
     for _ in range(50):
         node.keep_busy(busy, "busy")
     await asyncio.gather(*(blocking.task(block()) for _ in range(50)))
@@ -267,7 +271,8 @@ async def test_urgent_work_gets_its_user_no_larger_share(node: Node) -> None:
 
 
 async def test_scheduler_runs_a_connections_steps_in_order(node: Node) -> None:
-    flow, seen = node.flow("ann"), []
+    flow = node.flow("ann")
+    seen = []
 
     def step(number: int) -> None:
         node.spend("ann")
@@ -312,7 +317,8 @@ async def test_cooperative_pause_yields_to_the_event_loop_only_when_the_time_sli
             node.spend("ann")
             await pause()
 
-    task, passes = asyncio.create_task(node.flow("ann").task(work())), 0
+    task = asyncio.create_task(node.flow("ann").task(work()))
+    passes = 0
     while not task.done():
         await asyncio.sleep(0)
         passes += 1
@@ -347,7 +353,8 @@ async def test_task_that_fails_in_its_turn_frees_its_variables_without_a_garbage
 
 
 async def test_cpu_scheduler_reports_a_callbacks_exception_and_keeps_running(node: Node) -> None:
-    errors, flow = [], node.flow("ann")
+    errors = []
+    flow = node.flow("ann")
     asyncio.get_running_loop().set_exception_handler(lambda _, context: errors.append(context["exception"]))
     flow.defer(lambda: 1 / 0)
     flow.defer(lambda: node.spend("ann"))
@@ -388,7 +395,8 @@ async def test_call_that_was_held_behind_its_connections_calls_is_rejected_and_r
 
 
 async def test_scheduler_reports_saturation_only_under_a_sustained_backlog(node: Node) -> None:
-    history, flow = node.scheduler.history, node.flow("ann")
+    history = node.scheduler.history
+    flow = node.flow("ann")
     for _ in range(100):
         node.keep_busy(flow, "ann", steps=10)
     await node.run_for(1)

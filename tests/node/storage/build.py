@@ -95,7 +95,8 @@ class LogBuilder:
         return TrimBefore(GENERATION, self.start(begin), self.start(end))
 
     def _seal(self, kind: EntryKind, count: int, payload: bytes, term: int, wall_ms: int) -> LogEntry:
-        index, before = self.next_index, self.entries[-1] if self.entries else None
+        index = self.next_index
+        before = self.entries[-1] if self.entries else None
         entry = sealed(
             before, index=index, term=term, kind=kind, base_offset=self.next_offset, count=count, log_tick=index,
             wall_ms=wall_ms, inline=b"header %d" % index, payload=payload,

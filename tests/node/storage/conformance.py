@@ -379,7 +379,8 @@ class StoreConformance:
     def test_records_kept_past_retention_survive_a_log_trim_and_are_deleted_with_the_replica(
         self, harness: Harness
     ) -> None:
-        log, store = mixed_log(9), harness.store
+        log = mixed_log(9)
+        store = harness.store
         store.write([put_row(), put(log.entries), held((b"k", b"v")), held((b"k", b"other"), generation=8)])
         store.write([log.trimmed(9)])
         store.sync()

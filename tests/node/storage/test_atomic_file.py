@@ -13,7 +13,8 @@ from raftmq.node.storage.atomic_file import atomic_file
 def test_atomic_file_syncs_its_content_before_the_rename_and_the_directory_after(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    path, synced = tmp_path / "saved", []
+    path = tmp_path / "saved"
+    synced = []
     monkeypatch.setattr("os.fsync", lambda descriptor: synced.append((os.fstat(descriptor), path.exists())))
     with atomic_file(path) as file:
         file.write(b"whole")

@@ -22,8 +22,10 @@ def test_scan_finds_every_live_row_between_runs_of_deleted_rows(
     store: RocksStore, monkeypatch: pytest.MonkeyPatch, seed: int
 ) -> None:
     monkeypatch.setattr(bounded_scan, "SKIPS_MAX", SKIPS_MAX)
-    rng, offset = random.Random(seed), 0
-    live, deleted = [], []
+    rng = random.Random(seed)
+    offset = 0
+    live = []
+    deleted = []
     for _ in range(12):
         offset += rng.choice((0, 1, 100, 2**40))
         for keys, count in ((deleted, rng.choice((1, 7, 300))), (live, rng.choice((0, 1, 20)))):
@@ -43,7 +45,8 @@ def test_scan_skips_a_long_run_of_deleted_rows_in_bounded_steps(
     count = 5 * bounded_scan.SKIPS_MAX
     store.write([held(*((record_key(at), b"old") for at in range(count)))])
     store.write([held(*((record_key(at), None) for at in range(count)), (record_key(count), b"new"))])
-    step, steps = Cursor.next, []
+    step = Cursor.next
+    steps = []
 
     def counted(cursor: Cursor) -> tuple[bytes, bytes] | None:
         steps.append(cursor)

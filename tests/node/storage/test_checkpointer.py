@@ -35,8 +35,12 @@ class Node:
     """A store whose checkpoints run when the test says so."""
 
     def __init__(self, path, *, is_upgraded=True):
-        self.path, self.is_upgraded, self.spare = path, is_upgraded, 1 << 40
-        self.logs, self._rng, self._wall_ms = {}, Random(1), 0
+        self.path = path
+        self.is_upgraded = is_upgraded
+        self.spare = 1 << 40
+        self.logs = {}
+        self._rng = Random(1)
+        self._wall_ms = 0
         self.open()
 
     def open(self):
@@ -70,7 +74,8 @@ class Node:
         self.store.database.compact_logs(0)
         self.store.close()
         self.open()  # RocksDB begins a new info log.
-        stored, self.is_upgraded = self.size("*.blob", "*.sst"), True
+        stored = self.size("*.blob", "*.sst")
+        self.is_upgraded = True
         self.checkpointer.work()
         assert self.size("*.blob", "*.sst") < 2 * MB
         sizes = re.findall(r'"total_(?:blob_)?output_size": (\d+)', (self.path / "db" / "LOG").read_text())
@@ -184,7 +189,9 @@ def test_deleting_a_log_frees_disk_space_even_before_its_migration_from_rocksdb_
 
 
 def test_segment_migration_needs_little_spare_space_and_leaves_no_old_copies(old_node):
-    before, sizes, sync_names = old_node.size("*.blob"), [], old_node.store.files.sync_names
+    before = old_node.size("*.blob")
+    sizes = []
+    sync_names = old_node.store.files.sync_names
     old_node.store.files.sync_names = lambda: (sync_names(), sizes.append(old_node.size("*.blob", "*.seg")))
     old_node.is_upgraded = True
     old_node.checkpointer.work()
@@ -214,7 +221,8 @@ def test_segment_migration_of_mixed_age_logs_has_low_write_amplification(node):
 
 
 def test_segment_migration_keeps_every_entry_across_repeated_kills(old_node):
-    old_node.is_upgraded, kills = True, 0
+    old_node.is_upgraded = True
+    kills = 0
     while old_node.size("*.blob") > 2 * MB:
         kills += 1
         mover = old_node.checkpointer.mover
@@ -294,7 +302,10 @@ def test_a_failed_sync_of_a_segment_file_stops_the_store(node, monkeypatch):
 
 def test_concurrent_reads_and_writes_are_correct_during_checkpoints(node):
     node.append(1)
-    log, written, wrong, is_done = node.logs[1], [1], [], threading.Event()
+    log = node.logs[1]
+    written = [1]
+    wrong = []
+    is_done = threading.Event()
 
     def read():
         rng = Random(2)

@@ -56,7 +56,8 @@ class Equivalence(RuleBasedStateMachine):
     @rule(generation=GENERATIONS, forward=st.integers(0, 8))
     def trim(self, generation: int, forward: int) -> None:
         self.write()
-        log, begin = self.logs[generation], self.starts[generation]
+        log = self.logs[generation]
+        begin = self.starts[generation]
         end = min(begin + forward, log.next_index)
         if end > begin:
             self.batch.append(replace(log.trimmed(end, begin), generation=Generation(generation)))

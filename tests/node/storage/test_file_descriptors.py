@@ -52,7 +52,9 @@ def test_open_file_limit_is_raised_as_far_as_the_system_allows() -> None:
 def test_open_file_count_does_not_grow_with_the_data(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(file_descriptors, "limit", lambda: 200)
     before = len(os.listdir("/proc/self/fd"))
-    store, log, rng = RocksStore(tmp_path / "data", node=NODE, tuning=Tuning()), LogBuilder(), Random(1)
+    store = RocksStore(tmp_path / "data", node=NODE, tuning=Tuning())
+    log = LogBuilder()
+    rng = Random(1)
     store.write([put_row()])
     never = {"level0_slowdown_writes_trigger": "1000", "level0_stop_writes_trigger": "1000"}
     store._database._tables[Family.PAYLOAD].set_options(never)

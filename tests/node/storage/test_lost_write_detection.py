@@ -123,7 +123,8 @@ def test_damaged_write_ahead_log_flags_all_replicas_for_possible_data_loss(
 @pytest.mark.parametrize("left", [None, 0.0, 0.5])
 def test_missing_or_truncated_older_wal_file_prevents_startup(path: Path, left: float | None) -> None:
     """Later files restore the sequence number, so a vote in this file would be forgotten unnoticed."""
-    store, log = RocksStore(path, node=NODE, tuning=Tuning(data_memtable=64 << 10)), LogBuilder()
+    store = RocksStore(path, node=NODE, tuning=Tuning(data_memtable=64 << 10))
+    log = LogBuilder()
     store.write([put_row(term=TERM)])
     for _ in range(60):
         write_past_stalls(store, [put([log.data(payload=bytes(5_000))])])

@@ -82,7 +82,8 @@ def test_disk_space_reclaim_deletes_unreferenced_rocksdb_blob_files_even_without
 
 
 def test_a_large_compacted_segment_is_rewritten_in_small_steps(tmp_path: Path) -> None:
-    tuning, rng = Tuning(small_memtable=MIB, table_file=MIB // 8), Random(1)
+    tuning = Tuning(small_memtable=MIB, table_file=MIB // 8)
+    rng = Random(1)
     keys = [b"%04d" % number for number in range(1_200)]
     with closing(RocksStore(tmp_path, node=NODE, tuning=tuning)) as store:
         for key in keys:
@@ -99,7 +100,8 @@ def test_a_large_compacted_segment_is_rewritten_in_small_steps(tmp_path: Path) -
 
 def test_compacting_a_corrupt_sst_file_stops_the_store_with_repair_advice(tmp_path: Path) -> None:
     """A failed read would affect only one replica, but RocksDB compacts files automatically on every start."""
-    path, log = tmp_path / "data", LogBuilder()
+    path = tmp_path / "data"
+    log = LogBuilder()
     for _ in range(2_000):
         log.data()
     store = RocksStore(path, node=NODE)
@@ -132,7 +134,8 @@ def test_flush_empties_the_memtables_and_keeps_entries_readable(tmp_path: Path) 
 
 
 def test_loading_a_large_state_leaves_nothing_in_the_block_cache(tmp_path: Path) -> None:
-    store, kind = RocksStore(tmp_path / "data", node=NODE), StateKind.MESSAGE_ID_PAGE
+    store = RocksStore(tmp_path / "data", node=NODE)
+    kind = StateKind.MESSAGE_ID_PAGE
     try:
         rows = [PutState(GENERATION, kind, b"%08d" % number, bytes(1_000)) for number in range(4_000)]
         store.write([put_row(GROUP, GENERATION), *rows])

@@ -110,7 +110,8 @@ def test_enospc_during_a_sync_stops_the_store_and_a_reopen_recovers(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     path = tmp_path / "data"
-    store, log = RocksStore(path, node=NODE), mixed_log(4)
+    store = RocksStore(path, node=NODE)
+    log = mixed_log(4)
     store.write([put(log.entries[:2])])
     store.sync()
 

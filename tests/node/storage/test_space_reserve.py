@@ -31,7 +31,8 @@ def reserved(path: Path) -> int:
 
 def fill(path: Path, patch: pytest.MonkeyPatch, *, keeps_filling: bool = False) -> None:
     """Report only the space as free that the reserve has released from now on."""
-    real, before = os.statvfs, reserved(path)
+    real = os.statvfs
+    before = reserved(path)
 
     def statvfs(where: Path) -> os.statvfs_result:
         found = list(real(where))

@@ -27,7 +27,8 @@ GROUP = GroupId(1)
 @pytest.fixture
 def disk(tmp_path: Path) -> Path:
     """A data directory in which half of the log has been compacted."""
-    log, path = random_log(Random(4), 60), tmp_path / "data"
+    log = random_log(Random(4), 60)
+    path = tmp_path / "data"
     store = RocksStore(path, node=NODE)
     machine = PartitionMachine()
     machine.next_offset = Offset(log.next_offset)

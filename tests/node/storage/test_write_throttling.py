@@ -33,7 +33,8 @@ class Controller:
         self._last = 0
 
     def takes(self, size: int) -> bool:
-        charged, self._last = self._last, size
+        charged = self._last
+        self._last = size
         if self.rate and self._must_wait(charged):
             return False
         self.written += size
@@ -55,7 +56,9 @@ class Controller:
 def run(controller: Controller, seconds: float, sizes: Iterator[int]) -> int:
     """Write as fast as the pacer allows, and return the number of refused writes."""
     pace = Pace(lambda: controller.rate, lambda: controller.now)
-    end, refused, size = controller.now + seconds, 0, next(sizes)
+    end = controller.now + seconds
+    refused = 0
+    size = next(sizes)
     while controller.now < end:
         if wait := pace.wait_s():
             controller.now += wait

@@ -38,7 +38,10 @@ def real_log(length: int, seed: int = 1) -> list[LogEntry]:
     sequences = {7: 0, 8: 0}
     for number in range(length):
         last = entries[-1] if entries else None
-        kind, inline, payload, count = EntryKind.NOOP, b"", b"", 0
+        kind = EntryKind.NOOP
+        inline = b""
+        payload = b""
+        count = 0
         if number % 10:
             producer = 7 + number % 2
             batch = check_batch(
@@ -49,7 +52,10 @@ def real_log(length: int, seed: int = 1) -> list[LogEntry]:
                 max_batch_bytes=1 << 20,
             )  # fmt: skip
             sequences[producer] += batch.count
-            kind, inline, payload, count = EntryKind.DATA, batch.header_bytes, batch.payload, batch.count
+            kind = EntryKind.DATA
+            inline = batch.header_bytes
+            payload = batch.payload
+            count = batch.count
         entries.append(
             seal(
                 previous_chain=CHAIN_START if last is None else last.chain,
@@ -89,7 +95,8 @@ def trimmed(group: GroupId, generation: Generation, entries: list[LogEntry]) -> 
         group, generation, HardState(TERM), ((LogIndex(0), MEMBERS),), entries[-1].index,
         LogIndex(TRIMMED_TO), anchor, last.next_offset,
     )  # fmt: skip
-    begin, end = TrimPoint(LogIndex(1), Offset(0), 0), TrimPoint(row.raft_start, anchor.offset, anchor.wall_ms)
+    begin = TrimPoint(LogIndex(1), Offset(0), 0)
+    end = TrimPoint(row.raft_start, anchor.offset, anchor.wall_ms)
     return [PutReplica(row), TrimBefore(generation, begin, end)]
 
 

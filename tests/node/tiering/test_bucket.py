@@ -15,7 +15,10 @@ from raftmq.node.tiering import segment_object
 from raftmq.node.tiering.bucket import UNREAD_S, Bucket
 from raftmq.testing.sim.world.object_store import SimObjectStore
 
-GROUP, BLOCKS, BLOCK_BYTES, AHEAD = GroupId(1), 16, 10_000, 6
+GROUP = GroupId(1)
+BLOCKS = 16
+BLOCK_BYTES = 10_000
+AHEAD = 6
 
 
 async def run_inline(work):
@@ -37,7 +40,8 @@ async def filled(cache_bytes: int, patch: pytest.MonkeyPatch):
     patch.setattr(segment_object, "BLOCK_BYTES", 1)
     patch.setattr("raftmq.node.tiering.bucket.AHEAD", AHEAD)
     store = SimObjectStore(Random(0))
-    bucket, segments = Bucket(store, "c", run_inline, cache_bytes), []
+    bucket = Bucket(store, "c", run_inline, cache_bytes)
+    segments = []
     for first in (0, BLOCKS):
         segment, content = segment_object.encode(Anchor(), entries_from(first), (), bytes(8))
         await bucket.put(GROUP, segment, content)

@@ -51,7 +51,8 @@ def test_tiered_storage_cleanup_deletes_objects_of_failed_uploads_but_not_unrela
     foreign = [f"{folder}/notes", f"{folder}/{10**9:020d}-{0:016x}", f"other/{one.group}/{1:020d}-{0:016x}"]
     foreign.append(f"{one.client.cluster_id}/999/{1:020d}-{0:016x}")
     one.store.objects |= dict.fromkeys(foreign, b"")
-    others, one.store.faults = one.segments, StoreFaults(late_puts=1.0)
+    others = one.segments
+    one.store.faults = StoreFaults(late_puts=1.0)
     one.write()
     one.wait(8)
     assert one.segments > others
@@ -66,7 +67,8 @@ def test_tiered_storage_cleanup_deletes_objects_of_failed_uploads_but_not_unrela
 def test_tiered_storage_cleanup_keeps_an_upload_that_is_not_in_the_manifest_yet(
     one: TieredCluster, monkeypatch
 ) -> None:
-    get, held = one.store.get, list[str]()
+    get = one.store.get
+    held = list[str]()
     survived = []
 
     async def answer_the_first_read_back_after_a_sweep(key: str, *span: int) -> bytes:
@@ -88,7 +90,8 @@ def test_tiered_storage_cleanup_keeps_an_upload_that_is_not_in_the_manifest_yet(
 
 
 def test_deleted_topics_objects_are_removed_after_the_delay_across_a_restart(one: TieredCluster) -> None:
-    old, old_folder = fill(one), f"{one.client.cluster_id}/{one.group}/"
+    old = fill(one)
+    old_folder = f"{one.client.cluster_id}/{one.group}/"
     one.do(one.client.admin.delete_topic("t"))
     one.wait(2 * SWEEP_S)
     one.restart()
@@ -101,7 +104,9 @@ def test_deleted_topics_objects_are_removed_after_the_delay_across_a_restart(one
 def test_tiered_storage_cleanup_skips_an_undeletable_object_and_retries_with_backoff(
     one: TieredCluster, monkeypatch
 ) -> None:
-    locked, delete, tried = min(fill(one)), one.store.delete, list[float]()
+    locked = min(fill(one))
+    delete = one.store.delete
+    tried = list[float]()
 
     async def delete_unless_locked(key: str) -> None:
         if key.endswith(locked):
@@ -146,10 +151,12 @@ def test_tiered_object_deletion_stops_after_forced_quorum_recovery_until_an_oper
         node.kill()
         node.store.kill()
     three.wait(5)
-    cluster_id, recovery = three.client.cluster_id, survivor.core.recovery
+    cluster_id = three.client.cluster_id
+    recovery = survivor.core.recovery
     of_the_majority = layout.segment_key(cluster_id, three.group, f"{2:020d}-{0:016x}")
     three.cluster.checker.mute()
-    three.store.faults, three.store.timeout_s = faults, 15
+    three.store.faults = faults
+    three.store.timeout_s = 15
     plan, _ = three.cluster.finish(survivor.process, recovery.plan())
     three.cluster.finish(survivor.process, recovery.carry_out(plan.id))
     assert (layout.conflict_key(cluster_id) in three.store.objects) == (faults == StoreFaults())
@@ -166,7 +173,8 @@ def test_tiered_storage_cleanup_deletes_nothing_if_another_cluster_claims_the_bu
     one: TieredCluster, monkeypatch
 ) -> None:
     fill(one)
-    cluster_id, list_objects = one.client.cluster_id, one.store.list
+    cluster_id = one.client.cluster_id
+    list_objects = one.store.list
     unlisted = layout.segment_key(cluster_id, one.group, f"{2:020d}-{0:016x}")
 
     async def list_after_a_recovery_elsewhere(prefix: str):

@@ -99,7 +99,8 @@ def test_backup_with_a_lost_tiered_object_restores_all_other_records(
         (segment.first_offset, segment.next_offset)
     ]
     assert (check(tmp_path).is_damaged, check(tmp_path).is_sound) == (False, False)
-    others, backup = VALUES[: segment.first_offset] + VALUES[segment.next_offset :], open_backup(tmp_path)
+    others = VALUES[: segment.first_offset] + VALUES[segment.next_offset :]
+    backup = open_backup(tmp_path)
     assert [
         one.value for _, _, one in committed_records(backup, backup.partitions[0], Outcomes(), pytest.fail)
     ] == others
@@ -158,7 +159,8 @@ def test_backup_expiry_keeps_the_only_backup_that_has_the_records_of_a_lost_tier
     whole = take(filled, bucket, backup)
     lose(filled)
     monkeypatch.setattr("raftmq.node.backup.bucket.writer.PointWriter.salvage", nothing)
-    _, last = take(filled, bucket, backup), take(filled, bucket, backup)
+    _ = take(filled, bucket, backup)
+    last = take(filled, bucket, backup)
     bucket.now_ms += MINUTE_MS
     filled.do(backup.expire())
     assert filled.do(bucket.points()) == [whole.point, last.point]
@@ -177,7 +179,8 @@ def test_transaction_committed_during_a_backup_is_restored_even_if_a_tiered_obje
     filled: TieredCluster, start, tmp_path: Path, monkeypatch
 ) -> None:
     """A transaction commits after the partition's state was read, so the backup needs the entries that follow it."""
-    client, now_ms = filled.client, filled.cluster.nodes[1].clock.wall_ms
+    client = filled.client
+    now_ms = filled.cluster.nodes[1].clock.wall_ms
 
     async def transact() -> None:
         async with client.transaction("shop") as transaction:

@@ -96,7 +96,8 @@ def test_age_of_a_tiered_message_is_known_while_the_object_store_hangs(one: Tier
     cold_queue(one, *KINDS["plain"])
     one.store.faults = StoreFaults(hangs=1.0)
     (node,), segment = one.cluster.nodes.values(), one.leader.manifest.holding(15)
-    ages, key = QueueAges(node.core.replicas, node.core.local_partitions), (1, one.group)
+    ages = QueueAges(node.core.replicas, node.core.local_partitions)
+    key = (1, one.group)
     backlog = SimpleNamespace(oldest=15, unread_from=15, due_ms=0)
     wall_ms = segment.last_wall_ms + 60_000
     one.cluster.finish(node.process, ages.refresh({key: backlog}, wall_ms))

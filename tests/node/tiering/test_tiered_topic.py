@@ -113,7 +113,8 @@ def test_new_replica_of_a_tiered_topic_does_not_copy_evicted_records(start) -> N
     four.write(VALUES * 3)
     four.until_evicted(len(VALUES) * 3 - 8)
     four.wait(2)
-    holders, old = {replica.me.node for replica in four.replicas}, four.leader
+    holders = {replica.me.node for replica in four.replicas}
+    old = four.leader
     (target,), gets = set(four.cluster.nodes) - holders, four.store.requests["get"]
     four.do(four.client.cluster.move_replica("t", 0, old.me.node, target))
     four.until(lambda: {replica.me.node for replica in four.replicas} == holders - {old.me.node} | {target})
@@ -136,13 +137,16 @@ def test_snapshot_install_and_restart_decode_only_part_of_a_large_tier_manifest_
     node.store.kill()
     three.write(VALUES * 6)
     three.until_evicted(len(VALUES) * 6 - 8)
-    decode, decoded, steps = RemoteSegment.decode, [], defaultdict(list)
+    decode = RemoteSegment.decode
+    decoded = []
+    steps = defaultdict(list)
 
     def count_rows(owner: type, name: str) -> None:
         method = getattr(owner, name)
 
         def counting(*arguments):
-            before, result = len(decoded), method(*arguments)
+            before = len(decoded)
+            result = method(*arguments)
             steps[name].append(len(decoded) - before)
             return result
 

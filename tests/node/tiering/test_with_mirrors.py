@@ -39,7 +39,8 @@ def test_mirror_waits_for_the_object_store_and_skips_no_evicted_record(start):
 
 def test_tiered_mirror_keeps_its_offset_gaps_through_promotion_and_eviction(start):
     standby = start(new_cluster(1), COPY)
-    client, offsets = standby.client, range(5, 900, 3)
+    client = standby.client
+    offsets = range(5, 900, 3)
     topic = standby.do(mirrored_topic(client, records_at(*offsets, end=1_000)))
     standby.do(client.admin.alter_topic(COPY, tiered=True, local_retention_bytes=1))
     standby.do(Destination(client).promote(topic.name))

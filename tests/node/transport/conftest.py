@@ -21,7 +21,8 @@ def long_connect_timeout(monkeypatch):
 
 @pytest_asyncio.fixture
 async def pair() -> AsyncIterator[tuple[Node, Node]]:
-    one, two = await Node(1).start(), await Node(2).start()
+    one = await Node(1).start()
+    two = await Node(2).start()
     one.transport.set_peers({NodeId(2): ("127.0.0.1", two.port)})
     yield one, two
     await one.stop()

@@ -11,7 +11,8 @@ from raftmq.node.net.call_slots import WAITING_FACTOR, CallSlots
 from tests.clock import LoopClock
 
 LIMIT = 2 * FEW_CALLS
-FLOOD, QUIET = "ipv4:10.0.0.1:4000", "ipv4:10.0.0.2:4000"
+FLOOD = "ipv4:10.0.0.1:4000"
+QUIET = "ipv4:10.0.0.2:4000"
 
 
 class Calls:
@@ -22,8 +23,11 @@ class Calls:
         for _ in range(in_flight):
             slots.take("streams")
         self.queue = CallQueue(slots)
-        self.started, self.tasks, self.held_s = [], [], []
-        self.turns, self.ends = asyncio.Event(), asyncio.Event()
+        self.started = []
+        self.tasks = []
+        self.held_s = []
+        self.turns = asyncio.Event()
+        self.ends = asyncio.Event()
 
     def add(self, peer, count=1, method="Produce"):
         def start():
@@ -96,7 +100,8 @@ async def test_quiet_host_goes_before_a_flood_from_many_connections():
 
 
 async def test_long_polls_leave_the_window_at_their_first_turn_and_report_how_long_they_were_held():
-    clock, calls = LoopClock(), Calls()
+    clock = LoopClock()
+    calls = Calls()
     calls.add(FLOOD, 3 * WINDOW)
     await calls.settle()
     clock.advance(2)

@@ -30,7 +30,8 @@ async def flooded(budget=None):
 
 
 async def test_fair_semaphore_serves_waiting_users_in_rotation_and_each_users_tasks_in_order():
-    semaphore, served = FairSemaphore(0), []
+    semaphore = FairSemaphore(0)
+    served = []
 
     async def call(name):
         await semaphore.acquire(name[0])

@@ -69,5 +69,6 @@ async def test_client_resolves_a_changed_dns_name_sooner_than_the_grpc_default(
             await channel.wait_for_state_change(state)
             state = channel.get_state(try_to_connect=True)
     await server.stop(grace=None)
-    first, second = dns.asked_at[0], dns.asked_at[-1]
+    first = dns.asked_at[0]
+    second = dns.asked_at[-1]
     assert 0 < second - first < GRPC_WOULD_WAIT_S - 1

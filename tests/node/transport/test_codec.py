@@ -89,7 +89,9 @@ term_maps = st.dictionaries(groups, terms, max_size=5)
 def heartbeats(draw: st.DrawFn) -> NodeHeartbeat:
     version = draw(counters)
     led = LedSet(version, draw(term_maps), draw(counters)) if draw(st.booleans()) else None
-    disk, wall_ms, is_leaving = draw(st.sampled_from(DiskLevel)), draw(st.integers(0, 2**48)), draw(st.booleans())
+    disk = draw(st.sampled_from(DiskLevel))
+    wall_ms = draw(st.integers(0, 2**48))
+    is_leaving = draw(st.booleans())
     kafka = None if led is None else draw(st.none() | st.tuples(st.text(max_size=9), st.integers(1, 65_535)))
     return NodeHeartbeat(draw(counters), version, led, disk, wall_ms, is_leaving, draw(counters), 0, kafka)
 

@@ -47,10 +47,8 @@ async def pair(securities, monkeypatch):
     for module in (peer_stream, peer_rpc_client):  # many pings, and none is missed because the machine is busy
         for name in ("PINGS", "BULK_PINGS"):
             monkeypatch.setattr(module, name, Pings(0.05, 1_000))
-    one, two = (
-        await Node(1, security=securities[0]).start(),
-        GrpcioServer(securities[1].listening(client_certificates=True)),
-    )
+    one = await Node(1, security=securities[0]).start()
+    two = GrpcioServer(securities[1].listening(client_certificates=True))
     await two.server.start()
     one.transport.set_peers({TWO: ("127.0.0.1", two.port)})
     await one.recorder.until(lambda: len(one.recorder.ups) == len(Channel))
@@ -144,7 +142,8 @@ async def test_calls_of_any_size_from_a_grpcio_client_share_a_connection(served)
 
 
 async def test_grpcio_client_reads_our_error_status_and_can_cancel_a_call():
-    hangs, cancelled = asyncio.Event(), asyncio.Event()
+    hangs = asyncio.Event()
+    cancelled = asyncio.Event()
 
     async def forward(asked):
         if asked.request == b"refuse":

@@ -35,17 +35,21 @@ def response(number: int, status: str, *flags: str) -> bytes:
 @pytest.mark.parametrize("seed", range(30))
 async def test_http2_messages_survive_window_changes_and_split_reads(seed):
     """``h2`` raises where a window or the size of a frame is exceeded, or a frame comes out of its order."""
-    rng, wire = random.Random(seed), echoing()
+    rng = random.Random(seed)
+    wire = echoing()
     judge = H2Connection(H2Configuration(client_side=True))
     judge.initiate_connection()
     sizes = (0, 1, 4, 5, 300, 16_384, 40_000)
     unsent = {n: b"".join(framed(rng.randbytes(rng.choice(sizes))) for _ in range(4)) for n in (1, 3, 5)}
-    expected, got, ended = dict(unsent), dict.fromkeys(unsent, b""), set()
+    expected = dict(unsent)
+    got = dict.fromkeys(unsent, b"")
+    ended = set()
     for number in unsent:
         judge.send_headers(number, [*REQUEST, ("long", "x" * rng.randrange(9_000))])
     for _ in range(20_000):
         if unsent:
-            number, padding = rng.choice(list(unsent)), rng.choice((None, 0, 7))
+            number = rng.choice(list(unsent))
+            padding = rng.choice((None, 0, 7))
             size = min(rng.choice((2, 6, 1_000, 16_000)), judge.local_flow_control_window(number) - 8)
             if size > 0:
                 piece, unsent[number] = unsent[number][:size], unsent[number][size:]
@@ -76,14 +80,16 @@ async def test_http2_messages_survive_window_changes_and_split_reads(seed):
 
 
 async def test_http2_client_calls_are_accepted_by_a_strict_server():
-    wire, judge = Wire(OutboundConnection("x:1", Pings(60, 2))), H2Connection(H2Configuration(client_side=False))
+    wire = Wire(OutboundConnection("x:1", Pings(60, 2)))
+    judge = H2Connection(H2Configuration(client_side=False))
     judge.initiate_connection()
     wire.connection.data_received(judge.data_to_send())
     message = random.Random(1).randbytes(200_000)
     call = OutboundCall(wire.connection, "/a/B")
     call.send(message)
     call.end()
-    got, seen = b"", []
+    got = b""
+    seen = []
     while not any(isinstance(event, events.StreamEnded) for event in seen):
         news = judge.receive_data(wire.take())
         assert news
@@ -110,8 +116,10 @@ async def test_a_unary_call_takes_one_write_in_each_direction_if_the_window_allo
     def begin(connection, number, name):
         Request(connection, number, Method(name, BytesValue, echo), counts, asyncio.create_task)
 
-    counts, request = CallCounts(), BytesValue(value=bytes(size)).SerializeToString()
-    client, server = Wire(OutboundConnection("x:1", Pings(60, 2))), Wire(InboundConnection("test", begin))
+    counts = CallCounts()
+    request = BytesValue(value=bytes(size)).SerializeToString()
+    client = Wire(OutboundConnection("x:1", Pings(60, 2)))
+    server = Wire(InboundConnection("test", begin))
     server.connection.data_received(client.take())
     client.connection.data_received(server.take())
     server.connection.data_received(client.take())
@@ -186,7 +194,9 @@ async def test_fuzzed_http2_input_at_worst_closes_the_connection():
 
 async def test_single_message_fast_path_matches_the_general_http2_parser(monkeypatch):
     """Each read is a frame or a part of one, often damaged, and arrives in any state of the connection and the call."""
-    rng, short_cut, taken = random.Random(7), http2.Connection._read_lone_message, []
+    rng = random.Random(7)
+    short_cut = http2.Connection._read_lone_message
+    taken = []
     messages = [framed(b""), framed(b"abc"), framed(bytes(40_000)), framed(b"abc")[:6], b"bc", framed(b"a") * 2]
     parts = [frames.DataFrame(number, data).serialize() for number in (1, 1, 3) for data in messages]
     parts += [frames.DataFrame(1, framed(b"end"), flags=["END_STREAM"]).serialize(), opening(3), opening(5, ())]
@@ -243,7 +253,8 @@ async def test_unread_responses_do_not_replenish_the_flow_control_window():
 
 async def test_goaway_lets_accepted_calls_finish_and_refuses_new_ones():
     wire = dialled()
-    taken, late = OutboundCall(wire.connection, "/a/B"), OutboundCall(wire.connection, "/a/B")
+    taken = OutboundCall(wire.connection, "/a/B")
+    late = OutboundCall(wire.connection, "/a/B")
     wire.connection.data_received(frames.GoAwayFrame(0, taken.number).serialize())
     with pytest.raises(CallRefused):
         await late.answer()
@@ -287,7 +298,8 @@ async def test_the_http_status_of_a_proxy_is_mapped_and_shown(http, code, body):
 @pytest.mark.quick
 async def test_hpack_table_size_update_is_sent_once_after_the_size_shrinks():
     """The decoder raises if its table is larger than it allows after a block."""
-    wire, decoder = dialled(), hpack.Decoder()
+    wire = dialled()
+    decoder = hpack.Decoder()
     decoder.max_allowed_table_size = 100
     wire.connection.data_received(frames.SettingsFrame(0, {SettingCodes.HEADER_TABLE_SIZE: 100}).serialize())
     blocks = []
@@ -302,7 +314,8 @@ async def test_hpack_table_size_update_is_sent_once_after_the_size_shrinks():
 @pytest.mark.quick
 async def test_http2_window_update_is_sent_while_a_large_data_frame_is_still_arriving():
     """On a slow link the credit is the only sign of life, because the sender's ping waits behind the frame."""
-    wire, message = echoing(), random.Random(1).randbytes(900_000)
+    wire = echoing()
+    message = random.Random(1).randbytes(900_000)
     wire.connection.data_received(GREETING + opening(1))
     wire.take()
     frame = frames.DataFrame(1, framed(message)).serialize()
@@ -320,7 +333,8 @@ async def test_http2_connection_window_is_replenished(monkeypatch):
     monkeypatch.setattr(http2, "NUMBER_MAX", window)
     monkeypatch.setattr(http2, "CALL_WINDOW", window)
     server = Wire(InboundConnection("test", lambda *call: InboundCall(*call, CallCounts())))
-    client, message = Wire(OutboundConnection("x", Pings(60, 2))), bytes(100_000)
+    client = Wire(OutboundConnection("x", Pings(60, 2)))
+    message = bytes(100_000)
     call = OutboundCall(client.connection, "/a/B")
     for _ in range(3 * window // len(message)):
         call.send(message)
@@ -362,7 +376,8 @@ async def test_http2_connection_tolerates_more_missed_pings_under_overload_befor
 
 
 async def test_http2_connection_using_application_keepalives_times_out_if_it_gets_only_ping_acks():
-    wire, sent = dialled(), []
+    wire = dialled()
+    sent = []
     wire.connection._take_turn()  # This PING is still in flight when keepalives take over.
     wire.connection.use_keepalive(lambda: sent.append("keepalive"))
     wire.connection._take_turn()
@@ -376,7 +391,9 @@ async def test_http2_connection_using_application_keepalives_times_out_if_it_get
 
 def test_cached_hpack_header_blocks_decode_correctly():
     for seed in range(50):
-        rng, encoder, unpacker = random.Random(seed), hpack.Encoder(), headers.Unpacker()
+        rng = random.Random(seed)
+        encoder = hpack.Encoder()
+        unpacker = headers.Unpacker()
         for _ in range(40):
             if rng.random() < 0.2:
                 encoder.header_table_size = rng.choice((0, 40, 4_096))

@@ -192,7 +192,8 @@ async def test_unresponsive_peer_behind_a_proxy_fails_calls_with_unknown_outcome
         await one.recorder.until(lambda: len({channel for _, channel in one.recorder.ups}) == len(Channel))
         poll = asyncio.create_task(one.transport.forward(TWO, request(b"poll"), TIMEOUT_S))
         await upstream.arrived.get()
-        ups, upstream.proxy.is_black_hole = len(one.recorder.ups), True
+        ups = len(one.recorder.ups)
+        upstream.proxy.is_black_hole = True
         with pytest.raises(Unavailable, match=message("does-not-answer-behind-proxy")) as raised:
             await poll
         assert raised.value.outcome is Outcome.UNKNOWN

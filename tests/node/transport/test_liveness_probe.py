@@ -62,7 +62,8 @@ async def test_peer_liveness_probe_reports_the_process_dead_if_reset_before_the_
 
 
 async def test_peer_liveness_probe_reports_unknown_for_a_silent_server() -> None:
-    began, ended = asyncio.Event(), asyncio.Event()
+    began = asyncio.Event()
+    ended = asyncio.Event()
 
     async def stay_silent(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         began.set()

@@ -28,14 +28,17 @@ from .relay import Relay
 
 pytestmark = pytest.mark.extended
 
-ONE, TWO = NodeId(1), NodeId(2)
+ONE = NodeId(1)
+TWO = NodeId(2)
 
 
 class Link:
     """Node 1 dials node 2 through a relay."""
 
     def __init__(self, one: Node, two: Node, relay: Relay) -> None:
-        self.one, self.two, self.relay = one, two, relay
+        self.one = one
+        self.two = two
+        self.relay = relay
 
     def stats(self, channel: Channel = Channel.RAFT) -> LinkStats:
         (stats,) = (stats for stats in self.one.transport.stats if stats.channel is channel)
@@ -53,7 +56,8 @@ class Link:
 
 @asynccontextmanager
 async def linked(limits: OutboxLimits | None = None) -> AsyncIterator[Link]:
-    one, two = await Node(1, limits=limits).start(), await Node(2).start()
+    one = await Node(1, limits=limits).start()
+    two = await Node(2).start()
     relay = await Relay(two.port).start()
     link = Link(one, two, relay)
     one.transport.set_peers({ONE: ("127.0.0.1", one.port), TWO: ("127.0.0.1", relay.port)})
@@ -94,7 +98,8 @@ async def test_peer_link_reconnects_after_the_peer_restarts(link: Link) -> None:
 
 
 async def test_unexpected_send_error_only_restarts_the_peer_stream(link: Link, monkeypatch: pytest.MonkeyPatch) -> None:
-    real, failed = Call.send, asyncio.Event()
+    real = Call.send
+    failed = asyncio.Event()
 
     def send(call: Call, message: bytes) -> None:
         if failed.is_set() or not message:
@@ -194,7 +199,8 @@ async def test_peer_link_reconnects_after_one_way_packet_loss_while_the_reverse_
     """Only the unanswered ping reveals it. Node 2's own streams do not go through this relay."""
     link.two.transport.set_peers({ONE: ("127.0.0.1", link.one.port)})
     await link.two.recorder.until(lambda: (ONE, Channel.RAFT) in link.two.recorder.ups)
-    connections, chunks = link.relay.connections, link.relay.chunks
+    connections = link.relay.connections
+    chunks = link.relay.chunks
     await link.relay.until(lambda: link.relay.chunks > chunks + 20)  # many pings with no data between them
     getattr(link.relay, direction).clear()
     await link.relay.until(lambda: link.relay.connections > connections)
@@ -309,7 +315,8 @@ async def test_refused_dials_do_not_leak_connections(monkeypatch: pytest.MonkeyP
     """A node that has lost its disk refuses its peers until it is repaired. They must close their connections without
     the garbage collector, which rarely runs on an idle node."""
     monkeypatch.setattr(peer_stream, "BACKOFF_MAX_S", 0.01)
-    one, two = await Node(1).start(), await Node(2, cluster_id="another").start()
+    one = await Node(1).start()
+    two = await Node(2, cluster_id="another").start()
     relay = await Relay(two.port).start()
     gc.disable()
     try:
@@ -364,7 +371,8 @@ async def test_link_stats_count_frames_messages_and_bytes(link: Link) -> None:
 
 async def test_peer_handshake_timeout_is_extended_if_the_peer_is_overloaded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(peer_stream, "HANDSHAKE_TIMEOUT_S", 1e-9)
-    one, two = await Node(1).start(), await Node(2).start()
+    one = await Node(1).start()
+    two = await Node(2).start()
     one.transport.slack = lambda node: TIMEOUT_S * 1e9
     one.transport.set_peers({TWO: ("127.0.0.1", two.port)})
     await one.recorder.until(lambda: len(one.recorder.ups) == len(Channel))

@@ -57,7 +57,8 @@ async def test_grpc_server_under_a_memory_limit_reads_only_a_few_request_bodies_
 
 @pytest.mark.parametrize("size", [1, LARGEST])
 async def test_flood_is_rejected_unread_only_if_its_requests_are_large_and_another_user_still_waits(size) -> None:
-    held, budget = 100, MemoryBudget(4 * AT_ONCE_MIN * LARGEST)
+    held = 100
+    budget = MemoryBudget(4 * AT_ONCE_MIN * LARGEST)
     arrivals = Arrivals(LARGEST, 10, budget, lambda: held)
     (first,), (reading,) = await started(arrivals, 1)
     first.data.set_result(bytes(size))

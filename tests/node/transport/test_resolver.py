@@ -96,7 +96,8 @@ async def test_cancelled_caller_does_not_cancel_a_shared_dns_lookup(
 ) -> None:
     monkeypatch.setattr(resolver, "FIRST_WAIT_S", TIMEOUT_S)
     names = Resolver()
-    first, second = asyncio.create_task(address(names)), asyncio.create_task(address(names))
+    first = asyncio.create_task(address(names))
+    second = asyncio.create_task(address(names))
     await asyncio.sleep(0)
     first.cancel()
     await asyncio.wait((first,))

@@ -93,7 +93,9 @@ def test_tls_migration_lists_a_plaintext_client_while_connected_and_for_an_hour_
 
 
 async def test_dual_tls_and_plaintext_port_records_only_clients_that_send_plaintext() -> None:
-    clients, named, came_from = PlainTextClients(), list[str](), list[str]()
+    clients = PlainTextClients()
+    named = list[str]()
+    came_from = list[str]()
 
     async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         question = await reader.readline()

@@ -31,7 +31,8 @@ pytestmark = pytest.mark.extended
 
 @pytest_asyncio.fixture
 async def nodes(tmp_path: Path) -> AsyncIterator[tuple[Node, Node]]:
-    one, two = await secured(tmp_path, 1).start(), await secured(tmp_path, 2).start()
+    one = await secured(tmp_path, 1).start()
+    two = await secured(tmp_path, 2).start()
     yield one, two
     await one.stop()
     await two.stop()

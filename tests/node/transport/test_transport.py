@@ -38,7 +38,8 @@ class Pair(NamedTuple):
 
 @pytest_asyncio.fixture
 async def pair() -> AsyncIterator[Pair]:
-    one, two = await Node(1, limits=LIMITS).start(), await Node(2).start()
+    one = await Node(1, limits=LIMITS).start()
+    two = await Node(2).start()
     one.transport.set_peers({TWO: ("127.0.0.1", two.port)})
     await one.recorder.until(lambda: len(one.recorder.ups) == len(Channel))
     yield Pair(one.transport, one.recorder, two.recorder)

@@ -21,7 +21,8 @@ TWO = NodeId(2)
 
 async def exercise_link() -> None:
     """Connect, send data, forward a call, lose the peer, and reconnect."""
-    one, two = await Node(1).start(), await Node(2).start()
+    one = await Node(1).start()
+    two = await Node(2).start()
     one.transport.set_peers({TWO: ("localhost", two.port)})
     await one.recorder.until(lambda: len(one.recorder.ups) == len(Channel))
     one.transport.send(TWO, Channel.RAFT, heartbeat(1))

@@ -24,7 +24,9 @@ class Closed(Exception):
 
     def __init__(self, code: int, text: str, *, connection: bool) -> None:
         super().__init__(f"{code} {text}")
-        self.code, self.text, self.connection = code, text, connection
+        self.code = code
+        self.text = text
+        self.connection = connection
 
 
 @dataclass
@@ -44,7 +46,8 @@ class Client:
     """One connection. It uses only channel 1, and reopens it after the node has closed it."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        self.reader, self.writer = reader, writer
+        self.reader = reader
+        self.writer = writer
         self.unasked: deque[Any] = deque()
         """What has come while something else was waited for."""
         self.published = self.confirmed = 0

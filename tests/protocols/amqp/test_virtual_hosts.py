@@ -19,7 +19,9 @@ from tests.support.protocols.simulated import FrontEndCluster, front_end_cluster
 
 pytestmark = pytest.mark.extended
 
-LIVE, TEST, REPLIES = "live", "/test é", "amq.rabbitmq.reply-to"
+LIVE = "live"
+TEST = "/test é"
+REPLIES = "amq.rabbitmq.reply-to"
 
 
 @pytest.fixture(scope="module")
@@ -250,7 +252,8 @@ def test_node_with_stale_metadata_cannot_access_a_recreated_vhost(
             await tenant(stack, b"of the old tenant")
             old = await stack.enter_async_context(cluster.amqp(3, vhost))
             with monkeypatch.context() as patch:  # node 3 keeps its metadata
-                kept, current = late.controller.image, Controller.image.fget
+                kept = late.controller.image
+                current = Controller.image.fget
                 patch.setattr(Controller, "image", property(lambda it: kept if it is late.controller else current(it)))
                 node = cluster.sim.channels()[0]
                 deletion = admin_pb2.DeleteVirtualHostRequest(name=vhost, force=True)

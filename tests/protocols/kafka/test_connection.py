@@ -110,7 +110,8 @@ async def test_kafka_connection_runs_produces_concurrently_and_other_requests_on
 
         return handle
 
-    produce, list_groups = ApiKey.PRODUCE, ApiKey.LIST_GROUPS
+    produce = ApiKey.PRODUCE
+    list_groups = ApiKey.LIST_GROUPS
     sent = [produce, produce, list_groups, list_groups, produce, produce]
     bodies = {produce: struct.pack(">hii", 1, 0, 0), list_groups: b""}
     async with running(1) as (node,), listening(node, {key: handler(key) for key in bodies}) as (reader, writer):
@@ -204,7 +205,8 @@ async def test_idle_connection_does_not_keep_its_last_response(monkeypatch) -> N
 @pytest.mark.parametrize("key", [ApiKey.FETCH, ApiKey.API_VERSIONS])
 @pytest.mark.parametrize("is_read", [True, False])
 async def test_large_response_is_emptied_when_its_memory_is_released(monkeypatch, key, is_read) -> None:
-    budget, response = MemoryBudget(0), [framed(bytes(32 * MIB))]
+    budget = MemoryBudget(0)
+    response = [framed(bytes(32 * MIB))]
     monkeypatch.setattr(RequestHandler, "handle", AsyncMock(return_value=response))
     async with running(1) as (node,), listening(node, {}, budget) as (reader, writer):
         writer.write(request(1, b"", key))

@@ -25,10 +25,13 @@ MESSAGES = {"OAUTHBEARER": b"n,,\x01auth=Bearer t\x01\x01", "PLAIN": b"\0ann\0se
 
 async def log_in(mechanism: str, *, verified: object = None, replayed: object = None) -> Mapping[str, Any]:
     """Send the first message. `verified` and `replayed` are the results of checking a token and awaiting metadata."""
-    tokens, view = AsyncMock(), AsyncMock()
-    tokens.verify.side_effect, view.until_replayed.side_effect = [verified], [replayed]
+    tokens = AsyncMock()
+    view = AsyncMock()
+    tokens.verify.side_effect = [verified]
+    view.until_replayed.side_effect = [replayed]
     session = Session(MagicMock(), MagicMock(), "host")
-    session.mechanism, session.accepts_passwords = mechanism, True
+    session.mechanism = mechanism
+    session.accepts_passwords = True
     handlers = SaslHandlers(view, Authenticator(lambda: NO_USERS, "cluster", tokens, lambda: NOW_S))
     return await handlers.sasl_authenticate(SimpleNamespace(auth_bytes=MESSAGES[mechanism]), 2, session)
 

@@ -20,7 +20,9 @@ async def test_connection_limit_evicts_silent_connections_but_not_busy_ones() ->
     context: Any = SimpleNamespace(
         is_closing=False, calls=SimpleNamespace(scheduler=Scheduler(), budget=MemoryBudget(0))
     )
-    asked, may_answer, writers = asyncio.Semaphore(0), asyncio.Event(), []
+    asked = asyncio.Semaphore(0)
+    may_answer = asyncio.Event()
+    writers = []
 
     async def answer(_request: web.BaseRequest, connection: Connection) -> web.Response:
         http.mark_busy(connection)
@@ -38,7 +40,9 @@ async def test_connection_limit_evicts_silent_connections_but_not_busy_ones() ->
 
     http = HttpServer(context, answer, ConnectionRegistry("sqs", 2))
     async with await asyncio.get_running_loop().create_server(http.accept, "127.0.0.1") as server:
-        first, silent, second = await dial(REQUEST), await dial(b""), await dial(REQUEST)
+        first = await dial(REQUEST)
+        silent = await dial(b"")
+        second = await dial(REQUEST)
         assert (await silent.read(), await (await dial(b"")).read()) == (b"", b"")
         may_answer.set()
         await http.close(60)

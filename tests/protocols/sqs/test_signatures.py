@@ -21,7 +21,9 @@ from raftmq.protocols.sqs.signatures import SKEW_S, Head, SigningKeys, claim_of,
 
 pytestmark = pytest.mark.extended
 
-KEY, SECRET, HOST = "RMQKAAAAAAAAAAAAAAAA", "secret", "127.0.0.1:9901"
+KEY = "RMQKAAAAAAAAAAAAAAAA"
+SECRET = "secret"
+HOST = "127.0.0.1:9901"
 TARGET = {"X-Amz-Target": "AmazonSQS.SendMessage"}
 
 
@@ -32,7 +34,8 @@ def signed(
     request = AWSRequest("GET" if expires_s else "POST", f"http://{HOST}{target}", headers, body or None)
     scope = Credentials(KEY, SECRET), service, "eu-west-1"
     (SigV4QueryAuth(*scope, expires_s) if expires_s else SigV4Auth(*scope)).add_auth(request)
-    address, sent = urlsplit(request.url), {name.lower(): [value] for name, value in request.headers.items()}
+    address = urlsplit(request.url)
+    sent = {name.lower(): [value] for name, value in request.headers.items()}
     return Head(request.method, address.path.encode(), address.query.encode(), {"host": [HOST], **sent})
 
 
@@ -59,7 +62,8 @@ PATHS = st.from_regex(r"/|(/([a-z0-9_~-]|%20|%C3%BC|:){1,3}(\.fifo)?){1,2}/?", f
 def test_botocore_signature_verifies_only_with_its_secret_and_body(
     body: bytes, headers: dict[str, str], path: str, parameters: dict[str, str], is_presigned: bool
 ) -> None:
-    body, query = b"" if is_presigned else body, percent_encode_sequence(parameters)
+    body = b"" if is_presigned else body
+    query = percent_encode_sequence(parameters)
     head = signed(body, headers, f"{path}?{query}", 60 * is_presigned)
     assert verdict(head, body) == KEY
     assert verdict(head, body + b" ") == verdict(head, body, "another") == "wrong"
@@ -90,7 +94,8 @@ def test_sigv4_signature_must_cover_the_host_operation_and_body() -> None:
 
 
 def test_signature_expires_by_clock_skew_or_presigned_url_lifetime() -> None:
-    late, margin = "RequestExpired", 100
+    late = "RequestExpired"
+    margin = 100
     moments = (-SKEW_S - margin, -SKEW_S + margin, SKEW_S - margin, SKEW_S + margin)
     for head in (signed(), signed(headers={"Date": "botocore fills it in"})):
         assert [verdict(head, after_s=after_s) for after_s in moments] == [late, KEY, KEY, late]

@@ -13,7 +13,8 @@ from raftmq.config import parse
 from raftmq.server.console.gateway import Gateway
 
 NODE = "cluster: c\ninsecure: true\nnodes: [{id: 1, host: mq1, client_port: 1, peer_port: 2, http_port: 3, data: d}]\n"
-SAME, CROSS = {"Sec-Fetch-Site": "same-origin"}, {"Sec-Fetch-Site": "cross-site"}
+SAME = {"Sec-Fetch-Site": "same-origin"}
+CROSS = {"Sec-Fetch-Site": "cross-site"}
 JSON = {"Content-Type": "application/json"}
 
 

@@ -84,7 +84,8 @@ async def test_console_offers_no_publishing_on_a_mirrored_topic(page: Page, api:
 
 
 async def test_console_creates_and_deletes_users_and_acls(page: Page, api: Api) -> None:
-    user, password = Visitor(page), "pässword 123"
+    user = Visitor(page)
+    password = "pässword 123"
     await page.goto("/#/access")
     await user.fill("Name", "shipping")
     await user.fill("Password", password)

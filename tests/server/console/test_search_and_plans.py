@@ -81,13 +81,15 @@ async def test_dead_letters_are_counted_by_cause_and_listed_in_pages(api: Api) -
     await api.park("mails", "mailer", "PRINTER", "jam", 5)
     await api.park("mails", "mailer", "PRINTER", "", 3)
     assert await api.causes("mails", "mailer") == {"PRINTER: jam": 5, "PRINTER: ": 3}
-    listed, start = [], {}
+    listed = []
+    start = {}
     while start is not None:
         page = await api(
             "Monitoring.ListMessages", **MAILER, state="MESSAGE_STATE_PARKED", filter={"error": "jam"}, limit=2,
             previewBytes=3, start=start,
         )  # fmt: skip
-        listed, start = listed + page["messages"], page.get("next")
+        listed = listed + page["messages"]
+        start = page.get("next")
     assert len({(one["partition"], one["message"]["offset"]) for one in listed}) == len(listed) == 5
     assert {(one["valueBytes"], one["message"]["record"]["value"]) for one in listed} == {(300_000, b64("xxx"))}
 
@@ -119,7 +121,8 @@ async def test_applying_a_console_dry_run_fails_as_outdated_after_a_conflicting_
     described = (await api("Monitoring.DescribeSettings", topic="-mails"))["settings"]
     assert [one["name"] for one in described] == [one.name for one in TOPIC_SETTINGS]
     assert {one["name"]: one["value"] for one in described}["retention_ms"] == "7d"
-    queue, group = {"topic": "-mails", "group": "mailer"}, {"group": "billing", "topic": {"topic": "-mails"}}
+    queue = {"topic": "-mails", "group": "mailer"}
+    group = {"group": "billing", "topic": {"topic": "-mails"}}
     binding = {"exchange": "events", "binding": {"topic": "-mails", "routingKey": "a b"}}
     await api.produce("-mails", "1", "2")
     await apply(api, await plan(api, createQueueGroup=queue))

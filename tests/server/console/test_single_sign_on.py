@@ -57,7 +57,8 @@ def home(chromium: str, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Ho
         subprocess.Popen([*script, pem, SECRET, url], stdout=subprocess.PIPE, text=True) as provider,
     ):
         try:
-            issuer, down = provider.stdout.readline().strip(), f"https://127.0.0.1:{free_ports(1)[0]}"
+            issuer = provider.stdout.readline().strip()
+            down = f"https://127.0.0.1:{free_ports(1)[0]}"
             client = {"client_id": "console", "redirect_urls": [url]}
             tokens = [
                 {
@@ -117,7 +118,8 @@ async def test_sso_session_works_on_all_nodes_with_its_roles_until_logout(home: 
 
 
 async def test_cookies_stay_secure_behind_a_tls_terminating_proxy(home: Home, page: Page) -> None:
-    plain, are_secure = f"http://127.0.0.1:{home.config.nodes[2].listeners['proxy'].http_port}/", []
+    plain = f"http://127.0.0.1:{home.config.nodes[2].listeners['proxy'].http_port}/"
+    are_secure = []
 
     async def without_tls(route: Route) -> None:
         headers = await route.request.all_headers() | {"sec-fetch-site": "same-origin"}

@@ -82,7 +82,8 @@ async def test_console_edits_drops_redrives_and_exports_dead_letters(page: Page,
     await api.park("mails", "mailer", "TEMPLATE", HOSTILE, 3)
     await api.park("mails", "mailer", "ADDRESS", "550", 2)
     await api.park("mails", "mailer", "ADDRESS", "", 2)
-    user, alert = Visitor(page), page.get_by_role("link", name="dead letters in mailer")
+    user = Visitor(page)
+    alert = page.get_by_role("link", name="dead letters in mailer")
     async with user.job():
         await user.click(alert)
         await user.follow("0@1")

@@ -53,7 +53,8 @@ def states(cluster: FrontEndCluster, folder: Path, export: dict[str, Any], call:
 def test_rabbitmq_import_reports_a_conflict_for_a_policy_matching_an_existing_grpc_queue(
     cluster: FrontEndCluster, tmp_path: Path
 ) -> None:
-    call, topic = broker(cluster), admin_pb2.CreateTopicRequest(name="payments", partitions=1)
+    call = broker(cluster)
+    topic = admin_pb2.CreateTopicRequest(name="payments", partitions=1)
     topic.queue_groups.add(name="workers")
     on_leader(cluster, call(rpc_methods.CREATE_TOPIC, topic))
     policies = [policy("jobs", "^jobs", {"message-ttl": 5}, priority=1), policy("all", "", {"message-ttl": 5})]
@@ -75,7 +76,8 @@ def test_rabbitmq_policy_import_fails_if_a_higher_priority_policy_could_not_be_c
 def test_rabbitmq_import_reports_a_conflict_for_a_user_whose_name_already_has_acls(
     cluster: FrontEndCluster, tmp_path: Path
 ) -> None:
-    call, rule = broker(cluster), Rule("backup", Resource.CLUSTER, "*", int(Operation.WRITE))
+    call = broker(cluster)
+    rule = Rule("backup", Resource.CLUSTER, "*", int(Operation.WRITE))
     on_leader(cluster, call(rpc_methods.ADD_RULES, rules_pb2.AddRulesRequest(rules=[rule_to_proto(rule)])))
     export = {"users": [user("backup", "a"), user("ann", "b")], "permissions": [permission("backup")]}
     assert states(cluster, tmp_path, export, call, dry_run=True) == ["different", "different", "missing"]
@@ -105,7 +107,8 @@ def test_a_policy_that_dead_letters_to_the_default_exchange_works_for_the_import
 def test_definitions_file_sets_a_vhosts_default_queue_type_but_reports_a_conflict_if_it_differs(
     cluster: FrontEndCluster, tmp_path: Path
 ) -> None:
-    call, file = broker(cluster), {"vhosts": {"typed": {"default_queue_type": "quorum"}}}
+    call = broker(cluster)
+    file = {"vhosts": {"typed": {"default_queue_type": "quorum"}}}
     assert states(cluster, tmp_path, file, call) == ["created", "created"]
     assert states(cluster, tmp_path, file, call) == ["unchanged", "unchanged"]
     request = admin_pb2.AlterVirtualHostRequest(name="typed", default_queue_type="classic")

@@ -8,7 +8,8 @@ from raftmq.common.auth.acl_rules import Operation, Resource, Rule
 from raftmq.common.virtual_hosts import VirtualHost
 from raftmq.server.management.users import permission_patterns
 
-READ, WRITE = int(Operation.READ), int(Operation.WRITE)
+READ = int(Operation.READ)
+WRITE = int(Operation.WRITE)
 RULES = [
     Rule("ann", Resource.TOPIC, "live~app.*", READ),
     Rule("ann", Resource.TOPIC, "live~app.secret", deny=READ),

@@ -110,9 +110,11 @@ async def test_header_size_limit_applies_per_request_and_excludes_the_body() -> 
     async def size(request: web.Request) -> web.Response:
         return web.Response(text=f"{len(await http.read_body(request, http.BODY_BYTES_MAX))}\n")
 
-    server, body = serving(size=size), b"x" * (2 * http.HEAD_BYTES_MAX)
+    server = serving(size=size)
+    body = b"x" * (2 * http.HEAD_BYTES_MAX)
     reader, writer = await asyncio.open_connection("127.0.0.1", await server.start("127.0.0.1", 0))
-    start, header = b"GET /size HTTP/1.1\r\nHost: a\r\n", b"Other: %b\r\n" % (b"x" * 60_000)
+    start = b"GET /size HTTP/1.1\r\nHost: a\r\n"
+    header = b"Other: %b\r\n" % (b"x" * 60_000)
     try:
         for _ in range(3):
             writer.write(start + header * 8 + b"Content-Length: %d\r\n\r\n%b" % (len(body), body))
@@ -158,7 +160,8 @@ async def test_idle_http_connections_do_not_lock_out_new_requests(server: Listen
 
 async def test_http_request_above_the_concurrency_limit_gets_503(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(http, "REQUESTS_MAX", 1)
-    asked, may_answer = asyncio.Event(), asyncio.Event()
+    asked = asyncio.Event()
+    may_answer = asyncio.Event()
 
     async def slow(_request: web.Request) -> web.Response:
         asked.set()

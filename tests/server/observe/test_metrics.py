@@ -84,7 +84,9 @@ def parsed(readings: Readings) -> dict[str, Family]:
 
 
 def test_metrics_text_matches_the_prometheus_client_library() -> None:
-    rng, readings, expected = Random(1), Readings(), list[Family]()
+    rng = Random(1)
+    readings = Readings()
+    expected = list[Family]()
     texts = ["", "orders", 'a"b', "a\\", "\\n", "a\nb", "{0}", "%s", "é😀", 1, True, 0, "1"]
     numbers = [0, 1, True, -1, 0.25, 1e-9, 1_234_567, 2**63, 1e300, math.inf, -math.inf, math.nan]
     kinds: Any = {"counter": CounterMetricFamily, "gauge": GaugeMetricFamily, "histogram": HistogramMetricFamily}
@@ -92,7 +94,8 @@ def test_metrics_text_matches_the_prometheus_client_library() -> None:
         family = kinds[metric.kind.value](metric.name, metric.help, labels=metric.labels)
         expected.append(family)
         for _ in range(5):
-            labels, value = rng.choices(texts, k=len(metric.labels)), rng.choice(numbers)
+            labels = rng.choices(texts, k=len(metric.labels))
+            value = rng.choice(numbers)
             if metric.kind is Kind.HISTOGRAM:
                 histogram = Histogram((0.1, 1))
                 histogram.add(0.5)

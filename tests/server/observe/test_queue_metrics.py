@@ -30,7 +30,8 @@ from tests.support.observe.scraping import families
 
 pytestmark = pytest.mark.extended
 
-TOPIC, GROUP = "orders", "workers"
+TOPIC = "orders"
+GROUP = "workers"
 Told = Counter[tuple[str, ...]]
 """Values by the name without its prefix, and the labels behind topic and group."""
 
@@ -145,7 +146,8 @@ def test_ack_counter_does_not_double_count_after_a_leader_change(cluster: Cluste
 
 
 def test_counter_metric_summed_over_replicas_never_drops_when_one_is_removed_or_reset() -> None:
-    one, two = GroupId(1), GroupId(2)
+    one = GroupId(1)
+    two = GroupId(2)
     total = Sum()
     readings: list[dict[GroupId, int]] = [{one: 3, two: 1}, {one: 4}, {one: 4, two: 0}, {one: 1, two: 2}, {}]
     assert [total.read(counted) for counted in readings] == [4, 5, 5, 8, 8]

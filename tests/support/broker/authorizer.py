@@ -15,8 +15,11 @@ from raftmq.node.broker.security.authentication_policy import Admission
 from raftmq.node.broker.security.authorizer import Authorizer
 from tests.node.broker.cluster import Node
 
-TOPIC, GROUP, EXCHANGE = Resource.TOPIC, Resource.GROUP, Resource.EXCHANGE
-BILLING, ADMIN = Caller.user("billing"), Caller.user("admin")
+TOPIC = Resource.TOPIC
+GROUP = Resource.GROUP
+EXCHANGE = Resource.EXCHANGE
+BILLING = Caller.user("billing")
+ADMIN = Caller.user("admin")
 
 
 @pytest.fixture

@@ -242,7 +242,9 @@ class Cluster:
         return response
 
     async def _serve(self, node: int, method: AnyMethod, request: Any) -> Any:
-        task, loop, done = self._start(node, method, request), asyncio.get_running_loop(), asyncio.Event()
+        task = self._start(node, method, request)
+        loop = asyncio.get_running_loop()
+        done = asyncio.Event()
         task.add_done_callback(lambda _: loop.call_soon_threadsafe(done.set))
         with self._lock:
             self.sim.run(5_000 if method.long_poll else 200 * SECOND, task.done)
@@ -326,7 +328,8 @@ class Cluster:
 
 class _Handlers(grpc.GenericRpcHandler):
     def __init__(self, cluster: Cluster, node: int) -> None:
-        self._cluster, self._node = cluster, node
+        self._cluster = cluster
+        self._node = node
 
     def service(self, details: Any) -> Any:
         method = rpc_methods.BY_PATH.get(details.method)
@@ -369,9 +372,11 @@ class Partition:
     def batches(self) -> list[types_pb2.StoredBatch]:
         """The batches that a consumer gets."""
         self.cluster.pass_time(SETTLE_S)  # a transaction's end reaches its partitions after the response
-        batches, offset = [], self.bounds.log_start_offset
+        batches = []
+        offset = self.bounds.log_start_offset
         while (found := self._call(rpc_methods.FETCH, partition=self.number, offset=offset)).next_offset > offset:
-            batches, offset = [*batches, *found.batches], found.next_offset
+            batches = [*batches, *found.batches]
+            offset = found.next_offset
         return [batch for batch in batches if batch.records]
 
     def values(self) -> list[bytes]:

@@ -58,7 +58,8 @@ class Partition:
                 await self._has_come.wait()
             finally:
                 self.waiting -= 1
-        taken, self.ready = self.ready[: request.max_messages], self.ready[request.max_messages :]
+        taken = self.ready[: request.max_messages]
+        self.ready = self.ready[request.max_messages :]
         messages = [queue_pb2.QueueMessage(offset=offset, token=b"%d" % offset, attempt=1) for offset in taken]
         answer = queue_pb2.ReceiveResponse(messages=messages)
         answer.lease.FromMilliseconds(LEASE_MS)

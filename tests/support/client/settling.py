@@ -32,7 +32,8 @@ class ScriptedRouter:
 class Holder:
     """Stands in for the worker that holds messages, and counts in `free` those that it no longer holds."""
 
-    topic, group = "orders", "billing"
+    topic = "orders"
+    group = "billing"
 
     def __init__(self, *answers: Any) -> None:
         self.free = 0

@@ -17,7 +17,8 @@ from raftmq.node.replica.log import Proposal
 from tests.node.broker.fakes import image_of, topic_record
 from tests.node.coordinator.fakes import GroupsHost, ManualClock
 
-AT, OTHER = GroupId(21), GroupId(22)
+AT = GroupId(21)
+OTHER = GroupId(22)
 ORDERS = topic_record("orders", [1, 2])
 SESSION_MS = 6_000
 RETENTION_MS = 86_400_000
@@ -43,7 +44,8 @@ class StuckHost(GroupsHost):
 
 class Setting:
     def __init__(self) -> None:
-        self.host, self.clock = StuckHost(), ManualClock()
+        self.host = StuckHost()
+        self.clock = ManualClock()
         self.image: MetadataImage = image_of(ORDERS)
         self.is_current = True
         self.coordinator = Coordinator(

@@ -83,7 +83,8 @@ class Cluster(Nodes):
     def work_off(self) -> int:
         """Receive and acknowledge the queue group's messages, and return their number."""
         lead = self.leader(GROUP)
-        queues, group = self.node_core(lead).queues, next(iter(self.image(lead).queue_groups.values()))
+        queues = self.node_core(lead).queues
+        group = next(iter(self.image(lead).queue_groups.values()))
         received = self.do(lead, receive(queues, group))
         claims = tokens_of(received)
         self.do(lead, settle(queues, group, claims))

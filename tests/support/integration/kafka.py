@@ -61,10 +61,8 @@ def produce(cluster: LocalCluster, topic: str, count: int, meanwhile: Callable[[
 def configure_group(connection: Mapping[str, object], group: str, configs: Mapping[str, str]) -> None:
     """Set configs of a share group. `connection` has the client's settings."""
     entries = [ConfigEntry(name, value, incremental_operation=AlterConfigOpType.SET) for name, value in configs.items()]
-    resource, admin = (
-        ConfigResource(ResourceType.GROUP, group, incremental_configs=entries),
-        AdminClient(dict(connection)),
-    )
+    resource = ConfigResource(ResourceType.GROUP, group, incremental_configs=entries)
+    admin = AdminClient(dict(connection))
     admin.incremental_alter_configs([resource])[resource].result(WAIT_S)
 
 

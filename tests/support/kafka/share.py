@@ -91,7 +91,8 @@ class ShareMember:
             assert (partition.error_code, partition.acknowledge_error_code) == (0, 0), partition
             sent = dict(read_records(SimpleNamespace(records=partition.records, aborted_transactions=())))
             for run in partition.acquired_records:
-                offsets, at = range(run.first_offset, run.last_offset + 1), partition.partition_index
+                offsets = range(run.first_offset, run.last_offset + 1)
+                at = partition.partition_index
                 found += [Acquired(at, offset, run.delivery_count, sent.pop(offset)[3]) for offset in offsets]
             assert not sent
         return sorted(found)

@@ -96,7 +96,8 @@ def _strings(node: ast.AST, scope: str) -> Iterator[tuple[str, str]]:
 
 
 def _template(node: ast.Constant | ast.JoinedStr) -> str:
-    text, names = "", []
+    text = ""
+    names = []
     for part in getattr(node, "values", [node]):
         if isinstance(part, ast.Constant):
             text += part.value.replace("{", "{{").replace("}", "}}")

@@ -41,7 +41,8 @@ from raftmq.settings import QueueSettings, TopicSettings
 from tests.support.metadata.image import added, created, registered, replica
 
 RAISED = events.ClusterVersionRaised(METADATA_SNAPSHOTS)
-FIRST, SECOND = Binding("orders", routing_key="z"), Binding("orders", routing_key="a", label="label")
+FIRST = Binding("orders", routing_key="z")
+SECOND = Binding("orders", routing_key="a", label="label")
 
 
 def started(number: int, kind: OperationKind, node: int) -> events.OperationStarted:

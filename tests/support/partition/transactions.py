@@ -12,7 +12,8 @@ from raftmq.node.io_interfaces import BatchRow
 from raftmq.v1 import types_pb2
 from tests.support.partition.partition_machine import LogBuilder
 
-SHOP, TILL = ProducerId(7), ProducerId(8)
+SHOP = ProducerId(7)
+TILL = ProducerId(8)
 
 
 def record_of(producer: ProducerId, epoch: int, message_id: str = "") -> CheckedBatch:

@@ -34,7 +34,9 @@ class Application:
     group = "grpc"
 
     def __init__(self, cluster: FrontEndCluster, client: Client, name: str) -> None:
-        self.cluster, self.client, self.name = cluster, client, name
+        self.cluster = cluster
+        self.client = client
+        self.name = name
 
     async def create(self, stack: AsyncExitStack) -> None:
         settings = QueueSettings(attempts_max=0, backoff_max_ms=5_000)
@@ -69,7 +71,8 @@ class Application:
 
 
 class AmqpApplication(Application):
-    group, is_durable = "amqp", True
+    group = "amqp"
+    is_durable = True
 
     async def create(self, stack: AsyncExitStack) -> None:
         self._publisher = await stack.enter_async_context(self.cluster.amqp(1))

@@ -158,7 +158,8 @@ class Scenario:
     async def _remove_messages(self) -> None:
         """Let one protocol remove its backlog, which must not affect the other groups."""
         await asyncio.sleep(self._rng.uniform(1, 3))
-        group, request = self._rng.choice([AMQP, SQS]), self._rng.choice(["purge", "delete"])
+        group = self._rng.choice([AMQP, SQS])
+        request = self._rng.choice(["purge", "delete"])
         node = self._rng.choice(NODES)
         if group == AMQP:
             async with self._cluster.amqp(node) as amqp:
@@ -296,7 +297,8 @@ class Scenario:
             await asyncio.sleep(self._rng.uniform(0.5, 2))
             leaders = sim.serving(sim.assemblies[0].controller.image.topics[QUEUE].partitions[0].group)
             node = leaders[0] if leaders and self._rng.random() < 0.8 else sim.nodes[self._rng.choice(NODES)]
-            fault, process = self._rng.choice(["kill", "pause", "isolate"]), node.process
+            fault = self._rng.choice(["kill", "pause", "isolate"])
+            process = node.process
             if fault == "kill":
                 node.kill()
                 node.store.crash()

@@ -70,7 +70,8 @@ class KafkaClient:
 
     async def produce(self, topic: str, value: bytes) -> int:
         """Send one record to partition 0 with acks=all, and return the error code."""
-        batch, topics = batch_of(records=[(None, value, [])]), _one_topic(topic)
+        batch = batch_of(records=[(None, value, [])])
+        topics = _one_topic(topic)
         body = struct.pack(">hhi", -1, -1, 10_000) + topics + struct.pack(">iii", 1, 0, len(batch)) + batch
         return struct.unpack_from(">h", await self._call(0, 3, body), len(topics) + 8)[0]
 

@@ -68,7 +68,8 @@ class Log(LogBuilder):
 
 def random_log(rng: Random, entries: int) -> Log:
     """Return a log of plain records, tombstones, keyless records and interleaved transactions."""
-    log, open_since = Log(), dict[int, int]()
+    log = Log()
+    open_since = dict[int, int]()
     pending: dict[int, list[Written]] = {}
     for number in range(entries):
         if rng.random() < 0.1:

@@ -32,7 +32,8 @@ class Table:
 
     def put(self, leader: int, *records: Record) -> None:
         """Produce one batch, and wait until it is committed."""
-        keys, values = [key for key, _ in records], [value for _, value in records]
+        keys = [key for key, _ in records]
+        values = [value for _, value in records]
         answers = self.world.produce(leader, *values, keys=keys, acks=Acks.QUORUM)
         assert self.world.run(10_000, lambda: bool(answers))
         (answer,) = answers
@@ -43,8 +44,10 @@ class Table:
     def transact(self, *records: Record, commit: bool) -> None:
         """Write one batch in its own transaction, which ends after another producer has written."""
         self.epoch += 1
-        leader, answers = self.world.elect(), list[Ack | RaftmqError]()
-        leadership, now = self.world.leadership(leader), self.world.time.tick()
+        leader = self.world.elect()
+        answers = list[Ack | RaftmqError]()
+        leadership = self.world.leadership(leader)
+        now = self.world.time.tick()
         batch = make_batch([types_pb2.Record(key=key, value=value or None) for key, value in records])
         transaction = types_pb2.Transaction(producer_id=PRODUCER, producer_epoch=self.epoch)
         enlistment = leadership.enlistments.begin(PRODUCER)
@@ -69,7 +72,8 @@ class Table:
 
     def read(self, number: int, offset: int = 0) -> dict[int, Record]:
         """Return all records that a node serves from its disk, from `offset` on."""
-        group, store = self.world.group(number), self.world.nodes[NodeId(number)].store
+        group = self.world.group(number)
+        store = self.world.nodes[NodeId(number)].store
         found: dict[int, Record] = {}
         while offset < group.machine.next_offset:
             part = read_records(store, group.generation, Offset(offset), group.machine.next_offset, 2_000, Term(1))
@@ -92,7 +96,8 @@ class Table:
 
         Returns its compacted segment.
         """
-        group, store = self.world.group(number), self.world.nodes[NodeId(number)].store
+        group = self.world.group(number)
+        store = self.world.nodes[NodeId(number)].store
         held = read_segment(store, group.generation)
         before, deletions = (held.before, held.deletions_before) if held is not None else (Offset(0), Offset(0))
         newest = {key: offset for offset, (key, _) in sorted(self.written.items()) if offset < before}

@@ -43,7 +43,8 @@ class Files(Partition, Queues):
         generation = node.durable.rows[GROUP].generation
         segment = next(each for each in node.logs.catalog.get(generation) if each.next_offset > offset)
         entries = (node.peek(generation, index) for index in range(segment.first_index, segment.next_index))
-        entry, name = next(each for each in entries if each.next_offset > offset), file_name(generation, segment.number)
+        entry = next(each for each in entries if each.next_offset > offset)
+        name = file_name(generation, segment.number)
         return name, entry, node.store.disk.files._files[name].content
 
     def flip(self, number, offset, part="payload", bit=100):

@@ -50,7 +50,8 @@ def assert_replicas_converge(world: World) -> None:
 
 
 def parts_for(world: World, source: int) -> list[SnapshotPart]:
-    group, store = world.group(source), world.nodes[NodeId(source)].store
+    group = world.group(source)
+    store = world.nodes[NodeId(source)].store
     cut = capture_snapshot(group, LogIndex(0))
     assert cut is not None
     entries = store.read_entries(cut.generation, cut.head.first_index, cut.head.meta.index, 1 << 30)

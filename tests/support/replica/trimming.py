@@ -26,13 +26,15 @@ def fill(world: World, leader: int, batches: int) -> None:
 
 def check_disk(world: World, number: int) -> None:
     """Assert that the disk holds exactly the entries that the replica reports, and every readable record."""
-    group, store = world.group(number), world.nodes[NodeId(number)].store
+    group = world.group(number)
+    store = world.nodes[NodeId(number)].store
     row = next(row for row in store.replicas() if row.group == group.id)
     headers = list(store.scan_headers(row.generation, row.raft_start))
     assert headers[0].index == row.raft_start
     if row.raft_start > 1:
         with pytest.raises(StorageError):
             store.read_entries(row.generation, LogIndex(1), row.raft_start, 1 << 30)
-    start, end = group.machine.log_start_offset, group.machine.next_offset
+    start = group.machine.log_start_offset
+    end = group.machine.next_offset
     batches = store.read_batches(row.generation, start, end, 1 << 30)
     assert [batch.base_offset for batch in batches] == list(range(start, end))

@@ -89,7 +89,8 @@ class Link:
     """One node's ``interfaces.Transport``, which sends into the world."""
 
     def __init__(self, world: World, node: NodeId) -> None:
-        self._world, self._node = world, node
+        self._world = world
+        self._node = node
 
     def send(self, node: NodeId, channel: Channel, frame: Frame) -> None:
         self._world.send(self._node, node, channel, frame)
@@ -102,7 +103,8 @@ class Events(ReplicaEvents):
     """Start the snapshot fetches and compaction slices that replicas request."""
 
     def __init__(self, world: World, node: Node) -> None:
-        self._world, self._node = world, node
+        self._world = world
+        self._node = node
 
     def snapshot_ordered(self, order: SnapshotFetch) -> None:
         self._world.fetch(self._node, order)

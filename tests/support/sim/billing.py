@@ -9,7 +9,8 @@ from raftmq.testing.sim import Cluster
 
 def disturb(cluster: Cluster, rng: Random) -> None:
     """Kill, pause or isolate one random node, and bring it back."""
-    node, seconds = rng.choice([1, 2, 3]), 5 * rng.random()
+    node = rng.choice([1, 2, 3])
+    seconds = 5 * rng.random()
     harm, heal = rng.choice(
         [
             (cluster.kill, cluster.restart),

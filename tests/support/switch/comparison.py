@@ -45,7 +45,8 @@ def differences(source: Observation, copy: Observation) -> Iterator[Difference]:
             yield Difference(kind, f"{name} is {found} instead of {wanted}", topic)
     yield from _compare_offsets(source, copy)
     for topic, number in sorted(source.logs.keys() & copy.logs.keys()):
-        wanted, found = source.logs[topic, number], copy.logs[topic, number]
+        wanted = source.logs[topic, number]
+        found = copy.logs[topic, number]
         if repeated := _published_again(wanted, found):
             yield Difference(Kind.ACKNOWLEDGEMENTS, f"publishes {repeated} again", _holding_topic(topic))
             found = replace(found, end=wanted.end)
@@ -58,7 +59,8 @@ def differences(source: Observation, copy: Observation) -> Iterator[Difference]:
 def _compare_offsets(source: Observation, copy: Observation) -> Iterator[Difference]:
     for key in sorted(source.offsets.keys() | copy.offsets.keys()):
         topic, group, partition = key
-        wanted, found = source.offsets.get(key), copy.offsets.get(key)
+        wanted = source.offsets.get(key)
+        found = copy.offsets.get(key)
         # A coordinator may start a group at offset 0 of an added partition, depending on when it was added.
         is_implied = partition > 0 and wanted is None and found == (0, "")
         if wanted != found and not is_implied:
@@ -100,7 +102,8 @@ def _latest(records: dict[int, tuple]) -> set[int]:
 
 
 def _compare_backlogs(topic: str, group: str, source: Backlog, copy: Backlog) -> Iterator[Difference]:
-    missing, extra = source.deliverable - copy.deliverable, copy.deliverable - source.deliverable
+    missing = source.deliverable - copy.deliverable
+    extra = copy.deliverable - source.deliverable
     misrouted = _only(missing + extra, lambda body: body.startswith(PROBE))
     revived = source.dead_letters - copy.dead_letters
     returned = extra + (copy.delayed - source.delayed) - misrouted

@@ -64,7 +64,8 @@ class Observation:
 async def observe(site: Site) -> Observation:
     seen = Observation()
     async with site.grpc() as client:
-        topics, groups = await client.admin.list_topics(), await client.queues.list_groups()
+        topics = await client.admin.list_topics()
+        groups = await client.queues.list_groups()
         await _read_definitions(client, seen)
         await _read_offsets(client, seen)
         for topic in topics:
@@ -124,7 +125,8 @@ async def _fetch_kafka(site: Site, client, topic, number: int) -> tuple[int, dic
     """Return a partition's first offset and its records, as a Kafka consumer with read_committed sees them."""
     (offsets,) = await client.list_offsets(topic.name, [number])
     leader = (await client.admin.describe_topic(topic.name)).partitions[number].leader
-    position, records = offsets.log_start_offset, {}
+    position = offsets.log_start_offset
+    records = {}
     async with site.kafka_requests(leader) as kafka:
         while position < offsets.high_watermark:
             partitions = [{"partition": number, "fetch_offset": position, "partition_max_bytes": 1 << 20}]

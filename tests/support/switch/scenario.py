@@ -42,7 +42,8 @@ class MirrorProcess:
 
     def __init__(self, source: Site, standby: Site, *, skip_deleted: bool) -> None:
         self.warnings: dict[str, None] = {}
-        self._source, self._standby = source, standby
+        self._source = source
+        self._standby = standby
         self._options = MirrorOptions(["*"], skip_deleted=skip_deleted)
 
     def start(self) -> None:

@@ -22,11 +22,13 @@ class Site(FrontEndCluster):
     """A cluster that serves all four protocols."""
 
     def __init__(self, sim: SimCluster, process) -> None:
-        self.sim, self.process = sim, process
+        self.sim = sim
+        self.process = process
         sim.checker.mute()  # the invariants must be told about each deletion of records
 
     def start(self) -> None:
-        sim, size = self.sim, len(self.sim.nodes)
+        sim = self.sim
+        size = len(self.sim.nodes)
         sim.start()
         sim.expect(
             60_000_000,

@@ -177,7 +177,8 @@ class Workload:
 
     async def _set_policy(self, _site: Site, client) -> None:
         definition = {"max-length": self._rng.randint(1_000, 9_999), **self._some(overflow="reject-publish")}
-        number, vhost = self._rng.randint(1, 3), self._rng.choice(self._vhosts)
+        number = self._rng.randint(1, 3)
+        vhost = self._rng.choice(self._vhosts)
         pattern = self._rng.choice(["^orders$", "^(urgent|rejected)$"])
         await client.policies.set(f"limit-{number}", pattern, definition, vhost=vhost, priority=number)
 
@@ -196,7 +197,8 @@ class Workload:
             policy = self._rng.choice(policies)
             await client.policies.delete(policy.name, vhost=policy.vhost)
         elif self._has("amqp", "exchanges"):
-            queue, exchange = self._rng.choice(AMQP_QUEUES), self._rng.choice(["by-key", "to-all"])
+            queue = self._rng.choice(AMQP_QUEUES)
+            exchange = self._rng.choice(["by-key", "to-all"])
             async with site.amqp(self._node(site), self._rng.choice(self._vhosts)) as amqp:
                 for key in ROUTING_KEYS:
                     await amqp.call(Queue.Unbind(queue=queue, exchange=exchange, routing_key=key))
@@ -215,7 +217,8 @@ class Workload:
         return record
 
     async def _produce(self, _site: Site, client) -> None:
-        topic, compression = self._rng.choice(self._topics), self._rng.choice(["none", "zstd", "lz4"])
+        topic = self._rng.choice(self._topics)
+        compression = self._rng.choice(["none", "zstd", "lz4"])
         async with client.producer(topic, compression=compression, delivery_timeout_ms=10_000) as producer:
             await asyncio.gather(*(producer.send(**self._record(topic)) for _ in range(self._rng.randint(1, 6))))
 
@@ -240,7 +243,8 @@ class Workload:
 
     async def _commit_offsets(self, _site: Site, client) -> None:
         topic, partition, offset = await self._position(client, self._topics)
-        group, metadata = self._rng.choice(["billing", "audit"]), self._rng.choice(["", "note"])
+        group = self._rng.choice(["billing", "audit"])
+        metadata = self._rng.choice(["", "note"])
         await client.groups.reset(group, topic, offset, partitions=[partition], metadata=metadata)
 
     async def _work(self, site: Site, client) -> None:

@@ -30,7 +30,8 @@ class Wire:
         self.writes += 1
 
     def take(self):
-        taken, self.written = bytes(self.written), bytearray()
+        taken = bytes(self.written)
+        self.written = bytearray()
         return taken
 
     def feed(self, data, rng):

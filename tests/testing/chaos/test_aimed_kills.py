@@ -63,7 +63,8 @@ class Scene:
 @pytest.fixture
 async def scene(tmp_path: Path) -> AsyncIterator[Scene]:
     with socket.create_server((HOST, 0)) as listener, (tmp_path / "1.jsonl").open("w", buffering=1) as log:
-        port, files = listener.getsockname()[1], TriggerFiles(tmp_path)
+        port = listener.getsockname()[1]
+        files = TriggerFiles(tmp_path)
         files.publish_ports({1: {"grpc": port}})
         tracers = [Tracer(TriggerFiles(tmp_path), log, "1", "records") for _ in range(2)]
         with client_process(port) as (pid, worker_port), client_process(port) as (_, bystander_port):
@@ -171,7 +172,9 @@ def beside_a_bystander(protocol: str, *faults: dict[str, object]) -> Experiment:
     return parse(yaml.safe_dump(document), source="bystander.yml")
 
 
-AUDIT, BILLING, REFUNDS = ("worker", None, "audit"), ("worker", "orders", "billing"), ("worker", "refunds", "billing")
+AUDIT = ("worker", None, "audit")
+BILLING = ("worker", "orders", "billing")
+REFUNDS = ("worker", "refunds", "billing")
 
 
 @pytest.mark.parametrize(

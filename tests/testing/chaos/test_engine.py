@@ -154,7 +154,8 @@ async def test_chaos_faults_run_concurrently_unless_the_experiment_sets_one_at_a
     async with fake_arena.arena(tmp_path) as (arena, done):
         arena.processes.pid = lambda node: None if done else 1  # type: ignore[method-assign]
         run = FaultScheduler(plan, 1, arena, Recorder(tmp_path / "history"), View(Console(quiet=True), "x"), [])
-        occurrence, began = Occurrence(0, 0, Kill(fault="kill", at=0, target=1)), asyncio.get_running_loop().time()
+        occurrence = Occurrence(0, 0, Kill(fault="kill", at=0, target=1))
+        began = asyncio.get_running_loop().time()
         await asyncio.gather(*(run._occur(occurrence, began) for _ in range(2)))
     assert [step.split()[0] for step in done[:3]] == order.split()
 
@@ -179,7 +180,8 @@ async def test_repeating_chaos_fault_stops_after_the_required_number_of_hits_or_
 @pytest.mark.parametrize(("also", "paused"), [("[growth]", [4, 8]), ("[]", [])])
 async def test_faults_that_take_turns_leave_regular_gaps_for_the_samples_of_growth(monkeypatch, also, paused):
     plan = parse(f"name: x\nshows: y\none_at_a_time: true\nalso: {also}\nfaults: [{{fault: kill, at: 0}}]", source="x")
-    clock, arena = SimpleNamespace(now_us=0), SimpleNamespace(processes=mock.AsyncMock())
+    clock = SimpleNamespace(now_us=0)
+    arena = SimpleNamespace(processes=mock.AsyncMock())
     run = FaultScheduler(plan, 1, arena, clock, None, [])
 
     async def sleep(seconds):
@@ -218,7 +220,8 @@ async def test_node_that_stops_for_a_full_disk_after_the_fault_is_restarted(tmp_
 
 @pytest.mark.parametrize("waits", [True, False])
 async def test_run_names_a_fault_that_waits_long_for_its_moment(tmp_path, monkeypatch, waits):
-    plan, notes = parse("name: x\nshows: y\nfaults: [{fault: kill, at: 0, lasts: 0}]", source="x"), []
+    plan = parse("name: x\nshows: y\nfaults: [{fault: kill, at: 0, lasts: 0}]", source="x")
+    notes = []
     monkeypatch.setattr("raftmq.testing.chaos.fault_scheduler.SILENT_WAIT_S", 0)
 
     async def wait_until_due(_fault):
@@ -248,6 +251,7 @@ async def test_repeating_chaos_fault_delayed_past_its_end_time_still_runs_exactl
 @pytest.mark.usefixtures("broken")
 @pytest.mark.parametrize(("duration", "warns"), [(5, True), (600, False)])
 async def test_run_says_before_its_load_if_it_is_too_short_to_check_growth(tmp_path, duration, warns):
-    plan, notes = PLAN.model_copy(update={"also": ("growth",), "duration": duration}), io.StringIO()
+    plan = PLAN.model_copy(update={"also": ("growth",), "duration": duration})
+    notes = io.StringIO()
     await engine.run(plan, Settings(tmp_path / "run", 1, "python", LocalCluster), View(Console(file=notes), "x"))
     assert ("growth" in notes.getvalue()) is warns

@@ -75,7 +75,8 @@ async def test_chaos_producer_waits_for_a_stuck_partition_only_while_measuring_f
                 receipt.cancel()
             return receipt
 
-    sent, tries = [0, 0], 0
+    sent = [0, 0]
+    tries = 0
     load = Load("", "records", 2, Recorder(tmp_path / "history.jsonl"), measured_rate=pace)
     producer = ProducerLoop(Produce(workload="produce", rate="max", batch=2), load, "producer")
     async for count in producer._batches_due():

@@ -28,7 +28,8 @@ def test_network_partition_isolating_a_node_blocks_all_peer_traffic_to_and_from_
 
 
 def test_one_way_network_partitions_block_only_outgoing_or_only_incoming_traffic() -> None:
-    mute, deaf = network.directions(cut("mute"), 1, [2, 3]), network.directions(cut("deaf"), 1, [2, 3])
+    mute = network.directions(cut("mute"), 1, [2, 3])
+    deaf = network.directions(cut("deaf"), 1, [2, 3])
     assert not set(mute) & set(deaf)
     assert sorted(mute + deaf) == sorted(network.directions(cut("isolate"), 1, [2, 3]))
     # What 1 says goes upstream when it dials, and downstream when it is dialled.
@@ -191,7 +192,8 @@ async def test_slow_link_responds_to_the_probe_before_a_fault_and_is_not_taken_f
 @pytest.mark.parametrize("done_ms", [None, 1_400])
 def test_unfinished_probe_proves_a_toxic_only_if_it_finished_before_in_half_the_time(toxic, attributes, done_ms):
     fault = SimpleNamespace(plan=SimpleNamespace(toxic=toxic, attributes=attributes))
-    before, during = proxy_probe.Seen(answered_ms=10, done_ms=done_ms, bytes=34_000), proxy_probe.Seen(answered_ms=10)
+    before = proxy_probe.Seen(answered_ms=10, done_ms=done_ms, bytes=34_000)
+    during = proxy_probe.Seen(answered_ms=10)
     assert network.DisturbFault._shows_effect(fault, before, during) == (done_ms is not None)
     assert network.silence_s(before) >= 2 * (done_ms or 0) / 1000
 

@@ -43,7 +43,8 @@ def test_chaos_chart_splits_a_leadership_bar_while_the_leader_does_not_respond()
 
 
 def test_chaos_chart_marks_a_gap_as_an_unresponsive_leader_only_within_one_raft_term() -> None:
-    before, after = Span(10, 10, 1, 3), Span(5_000_000, 5_000_000, 1, 3)
+    before = Span(10, 10, 1, 3)
+    after = Span(5_000_000, 5_000_000, 1, 3)
     assert charts.silences([before, after, Span(6_000_000, 7_000_000, 1, 4)]) == [(before, after)]
 
 

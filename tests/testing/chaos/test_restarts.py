@@ -118,7 +118,8 @@ def command_of(launcher: Launcher, node: int) -> str:
 
 async def upgraded(tmp_path: Path, launcher: Launcher, **plan: Any) -> UpgradeFault:
     async with fake_arena.arena(tmp_path / "run") as (arena, done):
-        arena.processes, arena.launcher = ExitingProcesses(arena.topology.config, tmp_path, None, done), launcher
+        arena.processes = ExitingProcesses(arena.topology.config, tmp_path, None, done)
+        arena.launcher = launcher
         fault = UpgradeFault(Upgrade(fault="upgrade", at=1, **plan), arena)
         await fault.inject()
         return fault

@@ -17,7 +17,10 @@ from typing import Any
 from raftmq.testing.chaos.experiment import parse
 from raftmq.testing.chaos.verdict import EXPERIMENT_FILE, FAULTS_FILE, HISTORY_FILE, RUN_FILE
 
-PARTITIONS, NODES, PRODUCERS, CONSUMERS = 8, 3, 4, 1
+PARTITIONS = 8
+NODES = 3
+PRODUCERS = 4
+CONSUMERS = 1
 STEP_US = 500
 """From one send to the next; each is acknowledged ten later, and read ten after that."""
 POLLED_TOGETHER = 64

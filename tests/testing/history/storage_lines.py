@@ -46,7 +46,8 @@ def storage_samples(
     events: Events = [] if steady_from is None else [{"t": 10 * steady_from, "f": "steady"}]
     total = 0
     for turn in range(count):
-        t, added = 10 * turn + 9, Counter(more if turn >= 15 else {})
+        t = 10 * turn + 9
+        added = Counter(more if turn >= 15 else {})
         total += written + added["writes"]
         usage = {"threads": 20, "files": 60, "memory": 100 << 20, "disk": added["disk"]}
         events += [

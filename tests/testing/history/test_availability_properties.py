@@ -16,7 +16,8 @@ from tests.testing.history.events import Events, client, fault, history, machine
 
 SECOND = 1_000_000
 SHIPPED = [experiment.load(path) for path in sorted((Path(__file__).parents[3] / "chaos").glob("*.yml"))]
-MOST, NONE = Bounds(unavailable_s_max=6), Bounds(elections_max=0)
+MOST = Bounds(unavailable_s_max=6)
+NONE = Bounds(elections_max=0)
 
 
 def load(until: int, *, held: tuple[int, int] = (0, 0), every: int = SECOND // 4) -> list[Events]:
@@ -132,7 +133,8 @@ def shown(plan: Experiment, *, held: bool, stall: int = 0) -> Verdict:
     With `held`, acknowledgements wait for the end of the longest fault.
     """
     fault_time = max(schedule(plan.faults, plan.duration, 1), key=lambda one: one.end - one.begin)
-    begin, end = round(fault_time.begin * SECOND), round(fault_time.end * SECOND)
+    begin = round(fault_time.begin * SECOND)
+    end = round(fault_time.end * SECOND)
     parts = load(end + 10 * SECOND, held=(begin, end) if held else (0, 0))
     observed = [observe(1, t * SECOND, term=1) for t in range(end // SECOND + 10)]
     stalls = [machine(t * SECOND, lag=stall) for t in range(end // SECOND + 10)]

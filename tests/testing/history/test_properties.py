@@ -338,7 +338,8 @@ def test_history_check_allows_a_topic_create_with_an_unknown_outcome_to_take_eff
 
 def test_topic_check_allows_a_stale_listing_after_a_fault() -> None:
     late = 2 + HEARD_WITHIN_US
-    made, listed = topic(1, "create", "x", t=1, until=2, x=1), topic(2, "list", "", t=late, until=late + 1)
+    made = topic(1, "create", "x", t=1, until=2, x=1)
+    listed = topic(2, "list", "", t=late, until=late + 1)
     assert run("topics", made, listed).count == 1
     assert run("topics", made, listed, fault(10, 20)).count == 0
 

@@ -107,7 +107,8 @@ def test_queue_history_check_flags_two_deliveries_with_the_same_attempt_number()
 
 def test_history_check_allows_a_repeated_delivery_count_only_for_unsettled_share_group_messages() -> None:
     shared = [queue(attempts_max=0)[0] | {"attempts_repeat": True, "expiry_fails": False}]
-    first, again = deliver(0, 1, t=10, attempt=2), deliver(0, 2, t=13, attempt=2)
+    first = deliver(0, 1, t=10, attempt=2)
+    again = deliver(0, 2, t=13, attempt=2)
     assert violations("queue-attempts", shared, first, again) == 0
     assert violations("queue-attempts", [shared[0] | {"attempts_repeat": False}], first, again) == 1
     assert violations("queue-attempts", shared, first, say(2, "release", 0, 1, t=11, until=12), again) == 1
@@ -241,7 +242,8 @@ def test_key_order_check_allows_a_keys_next_message_only_after_the_previous_fail
 
 
 def test_key_order_check_allows_redelivering_a_message_unless_a_later_one_of_its_key_was_acked() -> None:
-    runs, again = queue(ordered=True, key_runs=True), deliver(0, 2, t=120, attempt=2)
+    runs = queue(ordered=True, key_runs=True)
+    again = deliver(0, 2, t=120, attempt=2)
     both = deliver(0, 1, t=10), say(2, "ack", 0, 1, t=11, until=30, outcome="info"), deliver(1, 1, t=12)
     assert violations("queue-key-order", runs, *both, again) == 0
     assert violations("queue-key-order", runs, *both, say(3, "ack", 1, 1, t=13, until=14), again) == 1
@@ -335,7 +337,8 @@ def test_queue_history_check_flags_a_delayed_message_delivered_before_its_due_ti
 
 
 def test_delayed_delivery_check_counts_a_message_as_examined_only_if_a_later_one_overtook_it() -> None:
-    record, in_time = scheduled(1, 10, t=1, until=2, offset=0, due=50), deliver(0, 2, t=60)
+    record = scheduled(1, 10, t=1, until=2, offset=0, due=50)
+    in_time = deliver(0, 2, t=60)
     for behind, examined in ((deliver(1, 1, t=40), 1), (deliver(1, 3, t=70), 0)):
         assert run("queue-schedule", record, queue(), in_time, behind).examined == examined
 

@@ -218,7 +218,8 @@ class _Point:
         """Count the node's event loop iterations during the fault injection phase, and inject the event at the chosen
         one.
         """
-        simulation, checker = self.simulation, self.simulation.cluster.checker
+        simulation = self.simulation
+        checker = self.simulation.cluster.checker
         turned = checker.turned
         begin(simulation)
 

@@ -47,7 +47,8 @@ async def grow(client: Client, partitions: int) -> None:
 
 @pytest.mark.parametrize("seed", [1, 2, 3])
 def test_consumers_miss_no_record_when_partitions_are_added_under_faults(seed: int) -> None:
-    alone, shared = defaultdict[int, list[int]](list), defaultdict[int, list[int]](list)
+    alone = defaultdict[int, list[int]](list)
+    shared = defaultdict[int, list[int]](list)
     readers: list[tuple[Callable[[Client, Seen], Coroutine[None, None, None]], Seen]] = [
         (read, alone), (share, shared), (share, shared)
     ]  # fmt: skip

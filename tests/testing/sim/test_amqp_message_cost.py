@@ -26,7 +26,8 @@ pytestmark = pytest.mark.extended
 BOUNDS = {False: (91_000, 2.1, 2.1), True: (70_000, 1.1, 1.1)}
 """The steps of all nodes, and the writes and syncs of each, by whether the nodes are loaded. They are at most 5 % above
 the present counts. Lower them when the path gets shorter."""
-MESSAGES, PAUSE_S = 10, 0.3
+MESSAGES = 10
+PAUSE_S = 0.3
 
 
 async def send(publisher: Client, consumer: Client, count: int) -> None:

@@ -9,7 +9,8 @@ from raftmq.testing.sim import Cluster
 
 pytestmark = pytest.mark.extended
 
-PARTITIONS, MESSAGES = 4, 60
+PARTITIONS = 4
+MESSAGES = 60
 
 
 async def work(client: Client, prefetch: int) -> list[int]:

@@ -33,7 +33,8 @@ def run_of(seed: int) -> Result:
 
 @pytest.mark.parametrize("seed", [1, 12, QUEUES])
 def test_simulation_run_twice_with_one_seed_in_one_process_gives_identical_results(seed: int) -> None:
-    first, second = run_of(seed), run_seed(seed)
+    first = run_of(seed)
+    second = run_seed(seed)
     assert first.events > 500
     assert (first.digest, first.events, first.states) == (second.digest, second.events, second.states)
 

@@ -24,7 +24,8 @@ from tests.support.steps import TracedCall, describe, total_steps, tracing
 
 pytestmark = pytest.mark.extended
 
-FEW, MANY = 3, 24
+FEW = 3
+MANY = 24
 IDLE_S = 20
 SECOND = 1_000_000
 SETTINGS = (

@@ -26,7 +26,8 @@ def test_simulator_reports_a_corrupt_committed_log_during_the_run_and_not_only_a
 
 
 def test_invariants_detect_diverged_producer_state_between_replicas(monkeypatch: pytest.MonkeyPatch) -> None:
-    put, number = ProducerTable.put, count()
+    put = ProducerTable.put
+    number = count()
 
     def putting(self: ProducerTable, producer_id: Any, state: Any) -> None:
         put(self, producer_id, replace(state, log_tick=state.log_tick + next(number) % 2))

@@ -73,7 +73,8 @@ def handled(cluster: Cluster, keys: str, handle: Handle | None = None, **setting
 
 
 def test_leasing_same_key_messages_in_batches_is_faster_and_still_handles_them_in_order(cluster: Cluster) -> None:
-    given, took = list[int](), list[float]()
+    given = list[int]()
+    took = list[float]()
 
     async def handle(message: raftmq.QueueMessage) -> None:
         given.append(message.offset)
@@ -132,7 +133,8 @@ def test_failed_ack_redelivers_the_message_and_the_later_ones_of_its_same_key_ba
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch, by_itself: bool
 ) -> None:
     """The handler has already seen the later messages by then, and all of them are redelivered."""
-    call, lost = Settler._call, list[Any]()
+    call = Settler._call
+    lost = list[Any]()
 
     async def losing(self: Settler, method: Any, request: Any) -> Any:
         if isinstance(request, queue_pb2.AckRequest) and not lost:
@@ -157,7 +159,8 @@ def test_iterator_yields_a_keys_next_message_only_after_the_previous_ack(cluster
         async with client:
             await fill(client, "aaab")
             async with client.queue("orders", "g", key_run_max=10, prefetch=10) as worker:
-                first, other = await anext(worker), await anext(worker)
+                first = await anext(worker)
+                other = await anext(worker)
                 assert (first.offset, other.offset, await worker.get(100)) == (0, 3, None)
                 await first.ack()
                 second = await anext(worker)
@@ -171,7 +174,9 @@ def test_iterator_yields_a_keys_next_message_only_after_the_previous_ack(cluster
 
 
 def test_queue_messages_stay_in_order_per_key_apart_from_redeliveries_while_nodes_fail(cluster: Cluster) -> None:
-    keys, rng, given = "ab" * 150, Random(5), list[int]()
+    keys = "ab" * 150
+    rng = Random(5)
+    given = list[int]()
 
     async def handle(message: raftmq.QueueMessage) -> None:
         await asyncio.sleep(0.1 * rng.random())

@@ -20,7 +20,8 @@ pytestmark = pytest.mark.extended
 
 STEPS_MAX = 870
 """This is about 10 % above the present count for a message, including its share of the poll."""
-MESSAGES, PREFETCH = 1_000, 100
+MESSAGES = 1_000
+PREFETCH = 100
 
 
 @pytest.fixture(scope="module")
@@ -50,7 +51,8 @@ def test_queue_consumption_stays_within_its_budget_of_bytecode_steps_and_raft_en
                 await producer.enqueue_batch([NewRecord(b"x" * 100)] * MESSAGES)
 
     async def work() -> None:
-        offsets, stop = list[int](), asyncio.Event()
+        offsets = list[int]()
+        stop = asyncio.Event()
 
         async def handle(message: QueueMessage) -> None:
             offsets.append(message.offset)
@@ -76,7 +78,8 @@ def test_queue_consumption_stays_within_its_budget_of_bytecode_steps_and_raft_en
 def test_amqp_basic_get_and_the_preceding_ack_are_committed_in_one_raft_entry(
     cluster: FrontEndCluster, node: int, no_ack: bool
 ) -> None:
-    queue, bodies = f"get-{node}-{no_ack}", [b"%d" % number for number in range(12)]
+    queue = f"get-{node}-{no_ack}"
+    bodies = [b"%d" % number for number in range(12)]
 
     async def drain() -> None:
         async with cluster.amqp(node) as amqp, cluster.grpc() as grpc:

@@ -63,7 +63,8 @@ def test_one_record_stays_within_its_budget_of_bytecode_steps(monkeypatch) -> No
 def test_raft_replication_fast_path_gives_the_same_simulation_trace_as_the_general_path(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    send_to_all, taken = Replication._send_to_all, set[bool]()
+    send_to_all = Replication._send_to_all
+    taken = set[bool]()
 
     def observed(*arguments: Any) -> bool:
         taken.add(was_taken := send_to_all(*arguments))

@@ -21,7 +21,8 @@ from tests.support.messages import message
 
 pytestmark = pytest.mark.extended
 
-OLD, NEW = 10, 5
+OLD = 10
+NEW = 5
 
 
 async def place_orders(client: Client, partition: int, what: bytes, count: int) -> None:

@@ -32,7 +32,8 @@ def file(tmp_path: Path) -> Path:
 
 
 def test_simulation_results_file_merges_seed_batches_and_counts_a_repeated_seed_once(file: Path) -> None:
-    first, second = Results(file, "one"), Results(file, "one")
+    first = Results(file, "one")
+    second = Results(file, "one")
     for seed in (0, 1, 2, 7):
         first.add(_result(seed), 0.25)
     first.write()
@@ -129,7 +130,9 @@ def _sim(monkeypatch: pytest.MonkeyPatch, seeds: Seeds, *arguments: str) -> tupl
 
 def test_interrupted_simulator_resumes_with_the_remaining_seeds(file: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     before = signal.getsignal(signal.SIGINT)
-    first, second, third = Seeds(at=3), Seeds(), Seeds()
+    first = Seeds(at=3)
+    second = Seeds()
+    third = Seeds()
     arguments = "--seeds", "10", "--resume", "--results", str(file)
     code, told = _sim(monkeypatch, first, *arguments)
     assert (code, told["clean"], told["seeds"]) == (130, 4, 4)
@@ -145,7 +148,8 @@ def test_simulator_without_a_start_seed_picks_seeds_that_have_not_run_yet(
     file: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     _sim(monkeypatch, Seeds(), "--seeds", "3", "--start", "2", "--results", str(file))
-    following, again = Seeds(), Seeds()
+    following = Seeds()
+    again = Seeds()
     code, told = _sim(monkeypatch, following, "--seeds", "4", "--results", str(file))
     assert following.ran == [0, 1, 5, 6]
     assert (code, told["clean"], told["seeds"]) == (0, 7, 4)

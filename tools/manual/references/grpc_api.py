@@ -68,7 +68,8 @@ def _declarations(file: FileDescriptorProto) -> Iterator[Declaration]:
 def _messages(messages: Sequence[DescriptorProto], prefix: str, parent: SourcePath) -> Iterator[Declaration]:
     for index, message in enumerate(messages):
         if not message.options.map_entry:
-            name, path = prefix + message.name, (*parent, index)
+            name = prefix + message.name
+            path = (*parent, index)
             yield name, path, message
             yield from _messages(message.nested_type, f"{name}.", (*path, message.NESTED_TYPE_FIELD_NUMBER))
             for number, enum in enumerate(message.enum_type):

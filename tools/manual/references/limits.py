@@ -59,8 +59,10 @@ def limits_page() -> str:
 
 
 def _limits() -> dict[str, list[Row]]:
-    limits, timeouts = models.Limits(), models.Timeouts()
-    topic, queue = TOPIC_SETTINGS, QUEUE_GROUP_SETTINGS
+    limits = models.Limits()
+    timeouts = models.Timeouts()
+    topic = TOPIC_SETTINGS
+    queue = QUEUE_GROUP_SETTINGS
     duration = queue["lease_ms"].text
     return {
         "Cluster": [

@@ -103,7 +103,8 @@ def _repeat(store: Store, row: ReplicaRow, total: int) -> None:
     headers = list(store.scan_headers(row.generation, row.raft_start))
     index = max(header.index for header in headers if header.kind is EntryKind.DATA)
     (batch,) = store.read_entries(row.generation, index, index, RECORD_BYTES)
-    copies, writer = _copies(batch, headers[-1]), BulkWriter(store, lambda size: None)
+    copies = _copies(batch, headers[-1])
+    writer = BulkWriter(store, lambda size: None)
     for portion in _portions(total, _AT_ONCE):
         writer.write([PutEntries(row.generation, tuple(islice(copies, len(portion))))])
 

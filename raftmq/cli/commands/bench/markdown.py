@@ -73,7 +73,8 @@ def _split_cell(cell: str) -> list[str]:
 
 def insert(text: str, between: str) -> str:
     """Replace the text between the markers. Raises CommandError unless each marker appears once, in order."""
-    begin, end = text.find(BEGIN), text.find(END)
+    begin = text.find(BEGIN)
+    end = text.find(END)
     if not 0 <= begin < end or text.count(BEGIN) != 1 or text.count(END) != 1:
         raise CommandError(f"the document must contain {BEGIN} once, followed by {END} once", code=ExitCode.USAGE)
     return f"{text[: begin + len(BEGIN)]}\n\n{between}\n\n{text[end:]}"

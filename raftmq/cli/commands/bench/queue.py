@@ -271,7 +271,8 @@ async def _commit(cluster: BenchCluster, floors: Floors, setting: QueueBenchmark
 
 
 def _compared(outcome: CommitLatencies, floors: Floors, there: Check, committed: int) -> Part:
-    produced, commits = statistics.percentiles(outcome.produced), statistics.percentiles(outcome.committed)
+    produced = statistics.percentiles(outcome.produced)
+    commits = statistics.percentiles(outcome.committed)
     last = len(outcome.committed)
     return Part(
         figures=(Figure("median offset commit latency relative to produce", commits.p50 / produced.p50, "times"),),

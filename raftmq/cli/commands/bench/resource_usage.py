@@ -67,7 +67,8 @@ def _written(process: Path) -> int:
 
 def summarise(name: str, readings: Sequence[Reading], warm_up: float = 0.0) -> Usage:
     """Summarize non-empty, chronological `readings`. Memory growth is measured after `warm_up` seconds."""
-    first, last = readings[0], readings[-1]
+    first = readings[0]
+    last = readings[-1]
     settled = [reading for reading in readings if reading.at >= first.at + warm_up]
     elapsed = last.at - first.at
     return Usage(

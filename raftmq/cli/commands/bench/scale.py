@@ -170,7 +170,9 @@ class ScaleRun:
 
     async def _records_on_disk(self, node: WatchedNode) -> None:
         """Fill a topic to each volume, measuring the same amount of writes just below each, and then delete it."""
-        volumes, topic, held = self.sizes.volumes, "records", 0
+        volumes = self.sizes.volumes
+        topic = "records"
+        held = 0
         self._settings.append(f"{_megabytes(volumes[-1])} in records of {RECORD_BYTES:,} B")
         await node.client.admin.create_topic(topic, partitions=PARTITIONS)
         steps = (later - earlier for earlier, later in pairwise(volumes))
@@ -179,7 +181,8 @@ class ScaleRun:
             await append(node.client, topic, large_batches(volume - window - held), PARTITIONS)
             before = await node.settle()
             await append(node.client, topic, large_batches(window), PARTITIONS)
-            written, held = (await node.settle()).written_bytes - before.written_bytes, volume
+            written = (await node.settle()).written_bytes - before.written_bytes
+            held = volume
             self._report(f"bytes written per payload byte at {_megabytes(volume)}", written / window, "")
         await append(node.client, topic, large_batches(volumes[-1] - held), PARTITIONS)
         self._expect("records", await _count(node, topic), volumes[-1] // RECORD_BYTES)
@@ -194,7 +197,8 @@ class ScaleRun:
 
     async def _retention(self, node: WatchedNode) -> None:
         """Pass records through a topic with a retention limit, while a quiet topic keeps a record now and then."""
-        churn, client = self.sizes.churn, node.client
+        churn = self.sizes.churn
+        client = node.client
         retained = churn // RETAINED_SHARE
         self._settings.append(f"{_megabytes(churn)} through a topic that retains {_megabytes(retained)}")
         await client.admin.create_topic("busy", partitions=1, retention_bytes=retained)
@@ -274,7 +278,8 @@ class ScaleRun:
         return start
 
     async def _add_entries(self, node: WatchedNode) -> None:
-        topic, total = Part.ENTRIES.value, self.sizes.entries
+        topic = Part.ENTRIES.value
+        total = self.sizes.entries
         self._settings.append(f"{total:,} log entries")
         await node.client.admin.create_topic(topic, partitions=PARTITIONS)
         await bulk_data.add_one_entry_each(node.address, topic, PARTITIONS)
@@ -286,7 +291,8 @@ class ScaleRun:
         await node.start(lambda: self._serves(node))
 
     async def _add_dead_letters(self, node: WatchedNode) -> None:
-        topic, settings = Part.DEAD_LETTERS.value, QueueSettings(retention="delete_on_ack")
+        topic = Part.DEAD_LETTERS.value
+        settings = QueueSettings(retention="delete_on_ack")
         await node.client.admin.create_topic(topic, partitions=1, queue_groups={GROUP: settings})
         await bulk_data.add_dead_letters(node.client, topic, GROUP, self.sizes.dead_letters)
         self._records[topic] = self.sizes.dead_letters

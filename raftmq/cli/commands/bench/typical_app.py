@@ -74,7 +74,8 @@ class PlainProgram:
 
     async def _one_by_one(self, producer: raftmq.Producer) -> int:
         receipts: list[asyncio.Future[raftmq.RecordReceipt]] = []
-        end, value = time.monotonic() + self.seconds, self._value()
+        end = time.monotonic() + self.seconds
+        value = self._value()
         while time.monotonic() < end:
             receipts += [await producer.enqueue(value) for _ in range(BATCH_RECORDS)]
         await producer.flush()
@@ -82,22 +83,26 @@ class PlainProgram:
 
     async def _batches(self, producer: raftmq.Producer) -> int:
         records = [raftmq.NewRecord(self._value()) for _ in range(BATCH_RECORDS)]
-        receipts, end = [], time.monotonic() + self.seconds
+        receipts = []
+        end = time.monotonic() + self.seconds
         while time.monotonic() < end:
             receipts.append(await producer.enqueue_batch(records))
         await producer.flush()
         return sum(receipt.result().count for receipt in receipts)
 
     async def _callers(self, producer: raftmq.Producer) -> int:
-        end, latencies = time.monotonic() + self.seconds, list[float]()
+        end = time.monotonic() + self.seconds
+        latencies = list[float]()
         await asyncio.gather(*(self._call(producer, latencies, end) for _ in range(CALLERS)))
         return len(latencies)
 
     async def _call(self, producer: raftmq.Producer, latencies: list[float], end: float) -> None:
-        now, value = time.monotonic(), self._value()
+        now = time.monotonic()
+        value = self._value()
         while now < end:
             await producer.send(value)
-            before, now = now, time.monotonic()
+            before = now
+            now = time.monotonic()
             latencies.append(now - before)
 
     @staticmethod
@@ -112,7 +117,8 @@ class PlainProgram:
         return measured.read
 
     async def _work(self, client: raftmq.Client, measured: PlainResults) -> int:
-        stop, end = asyncio.Event(), time.monotonic() + self.seconds
+        stop = asyncio.Event()
+        end = time.monotonic() + self.seconds
 
         async def handle(_: raftmq.QueueMessage) -> None:
             measured.worked_on += 1

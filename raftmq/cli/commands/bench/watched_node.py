@@ -102,7 +102,8 @@ class WatchedNode:
             while not await self._is_listening():
                 self._check_start(began)
                 await asyncio.sleep(POLL_SECONDS)
-            self.client, self._is_connected = await connect(self.address).__aenter__(), True
+            self.client = await connect(self.address).__aenter__()
+            self._is_connected = True
             while not await _holds(serves) or freezes.first_answer_at is None:
                 self._check_start(began)
                 await asyncio.sleep(5 * POLL_SECONDS)
@@ -120,7 +121,8 @@ class WatchedNode:
         """Run ``raftmq backup`` in another process, and delete the backup. Return its error, or "" if it succeeded."""
         target = self.directory.with_name("backup")
         arguments = ("-m", "raftmq", "backup", str(target), "--bootstrap", self.address)
-        pipe, nowhere = asyncio.subprocess.PIPE, asyncio.subprocess.DEVNULL
+        pipe = asyncio.subprocess.PIPE
+        nowhere = asyncio.subprocess.DEVNULL
         process = await asyncio.create_subprocess_exec(sys.executable, *arguments, stdout=nowhere, stderr=pipe)
         _, error = await process.communicate()
         await asyncio.to_thread(shutil.rmtree, target, ignore_errors=True)
@@ -129,7 +131,8 @@ class WatchedNode:
     @asynccontextmanager
     async def watching(self) -> AsyncIterator[Freezes]:
         """Check the node's health continuously during the block, which must leave this event loop mostly idle."""
-        freezes, is_over = Freezes(), False
+        freezes = Freezes()
+        is_over = False
 
         async def check_again_and_again() -> None:
             while not is_over:

@@ -113,7 +113,8 @@ def _history(sent: Sequence[SentRecord], read: Sequence[ReadRecord], replicas: S
 
     Each key counts as a client with ordered records, and an altered record counts as one that was never sent.
     """
-    history, contents = History(replicas=list(replicas)), {}
+    history = History(replicas=list(replicas))
+    contents = {}
     for record in sent:
         contents[record.row] = record.key, record.digest
         client = f"row {record.row}" if record.key is None else f"key {record.key.decode(errors='replace')}"

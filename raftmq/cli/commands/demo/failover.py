@@ -142,9 +142,11 @@ class Demo:
             produced.failure = produced.failure or error
             return
         produced.acknowledged += 1
-        batch, offset = receipt.result().batch, receipt.result().offset
+        batch = receipt.result().batch
+        offset = receipt.result().offset
         assert offset is not None, "no duplicate is so old that its offset is not known"
-        sent.partition, sent.offset = batch.partition, offset
+        sent.partition = batch.partition
+        sent.offset = offset
         if batch is not self._last_batch:
             self._last_batch = batch
             now = asyncio.get_running_loop().time()

@@ -25,7 +25,8 @@ from raftmq.common.tls.client import Credentials
 from raftmq.errors import Outcome, RaftmqError
 from raftmq.v1 import broker_pb2, types_pb2
 
-TOPIC, WORKERS = "flash-sale", "checkout"
+TOPIC = "flash-sale"
+WORKERS = "checkout"
 PARTITIONS = 3
 DEPTH = 500
 """The depth limit of a partition, in records."""
@@ -131,7 +132,8 @@ class FlashSale:
         """Send records at ten times the rate that the consumers can process, without waiting for earlier sends to
         finish.
         """
-        sale, loop = self._sale, asyncio.get_running_loop()
+        sale = self._sale
+        loop = asyncio.get_running_loop()
         tls = self._cluster.config.client_tls
         credentials = None if tls is None else Credentials(tls)
         nodes = [
@@ -141,7 +143,8 @@ class FlashSale:
         await asyncio.gather(*(self._offer(node, partition) for partition, node in enumerate(nodes)))
         sale.memory_before = self._memory()
         self._view.event(f"{DRAIN_PER_S * RUSH:,} records/s are offered, {DRAIN_PER_S:,} records/s can be processed")
-        began, calls = loop.time(), sale.seconds * DRAIN_PER_S * RUSH // BASKET
+        began = loop.time()
+        calls = sale.seconds * DRAIN_PER_S * RUSH // BASKET
         offers = []
         for turn in range(calls):
             offers.append(asyncio.create_task(self._offer(nodes[turn % len(nodes)], turn // len(nodes) % PARTITIONS)))
@@ -189,7 +192,8 @@ class FlashSale:
     # -- watchers ------------------------------------------------------------------------------------------------------
 
     async def _watch(self) -> None:
-        sale, turn = self._sale, 0
+        sale = self._sale
+        turn = 0
         while True:
             await asyncio.sleep(0.5)
             for node, resident in self._memory().items():

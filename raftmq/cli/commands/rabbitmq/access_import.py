@@ -35,7 +35,8 @@ async def import_access(client: Client, plan: AccessPlan, result: ImportResult, 
 
 
 async def _import(client: Client, plan: AccessPlan, result: ImportResult, dry_run: bool) -> None:
-    existing, present = set(await client.users.list()), await client.admin.list_rules()
+    existing = set(await client.users.list())
+    present = await client.admin.list_rules()
     limit_purging(plan, map(to_rule, present.rules))
     granted = _grants(present.rules)
     users = dict(plan.users)

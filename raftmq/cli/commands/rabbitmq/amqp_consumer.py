@@ -176,7 +176,8 @@ class Source:
         """Return the next messages, or [] if none arrives within `wait_s`."""
         while not self._arrived and not self._is_cancelled and await self._read(wait_s):
             pass
-        arrived, self._arrived = self._arrived, []
+        arrived = self._arrived
+        self._arrived = []
         return arrived
 
     # -- frames ------------------------------------------------------------------------------------------------------
@@ -212,7 +213,8 @@ class Source:
             raise self._lost(f"was disconnected: {error.strerror or error}") from None
         if not chunk:
             raise self._lost("has closed the connection")
-        data, at = self._unread + chunk, 0
+        data = self._unread + chunk
+        at = 0
         try:
             while len(data) - at >= FRAME_HEAD.size:
                 kind, _, size = FRAME_HEAD.unpack_from(data, at)

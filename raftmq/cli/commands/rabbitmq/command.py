@@ -102,7 +102,8 @@ def _remarks(
 
     Names outside of "/" are followed by their virtual host.
     """
-    left_out, changed = Remarks(), Remarks()
+    left_out = Remarks()
+    changed = Remarks()
     parts: list[Plan | AccessPlan] = [*plans, access]
     for part in parts:
         suffix = f" (in {part.vhost.name})" if isinstance(part, Plan) and part.vhost != DEFAULT_VHOST else ""
@@ -210,7 +211,8 @@ async def _run_move(moving: Move, wanted: int | None, *, as_json: bool) -> None:
     """Move a queue's messages from RabbitMQ, and print the result. After the first Ctrl-C, the messages in flight are
     finished.
     """
-    running, left = asyncio.create_task(moving.run(wanted)), None
+    running = asyncio.create_task(moving.run(wanted))
+    left = None
     try:
         try:
             await asyncio.shield(running)
@@ -236,7 +238,8 @@ async def _run_move(moving: Move, wanted: int | None, *, as_json: bool) -> None:
 @contextmanager
 def _progress(total: int | None) -> Iterator[Callable[[int], None]]:
     columns = TextColumn("{task.completed:,.0f} moved"), BarColumn(), TimeRemainingColumn()
-    is_shown, reported_s = output.notices.is_terminal, time.monotonic()
+    is_shown = output.notices.is_terminal
+    reported_s = time.monotonic()
     with Progress(*columns, console=output.notices, disable=not is_shown, transient=True) as bar:
         task = bar.add_task("move", total=total)
 

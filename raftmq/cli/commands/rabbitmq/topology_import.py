@@ -114,7 +114,8 @@ class _Import:
             return
         (self._outcome.made if is_new_vhost else self._outcome.present)["vhosts"] += 1
         await self._default_queue_type()
-        made, existing = self._outcome.made, self._outcome.present
+        made = self._outcome.made
+        existing = self._outcome.present
         await import_policies(self._client, self._plan, self._existing.other_queues, made, existing, self._dry_run)
         known = self._existing.exchanges
         present = {key: known[key] for key in self._plan.exchanges if key in known}
@@ -139,7 +140,8 @@ class _Import:
     async def _default_queue_type(self) -> None:
         """Set the virtual host's default queue type, unless it has one."""
         plan = self._plan
-        wanted, present = plan.default_queue_type, self._existing.default_queue_types.get(plan.vhost)
+        wanted = plan.default_queue_type
+        present = self._existing.default_queue_types.get(plan.vhost)
         if wanted in ("", present or CLASSIC):
             return
         if present:
@@ -168,7 +170,9 @@ class _Import:
         return True
 
     async def _queues(self, *, can_validate: bool) -> None:
-        topics, groups, outcome = self._existing.topics, self._existing.groups, self._outcome
+        topics = self._existing.topics
+        groups = self._existing.groups
+        outcome = self._outcome
         new: dict[str, Queue] = {}
         changes: list[Change] = []
         for key, queue in self._plan.queues.items():

@@ -22,7 +22,8 @@ def selected(definitions: Definitions, vhost: str | None, into: str | None) -> d
     """Map each RabbitMQ virtual host to import (--vhost) to its destination virtual host in raftmq (--into). Raises
     CommandError.
     """
-    names, used = definitions.vhost_names, definitions.used_vhosts
+    names = definitions.vhost_names
+    used = definitions.used_vhosts
     if vhost is not None and names and vhost not in names:
         raise CommandError(
             f"the file has no queues or exchanges in virtual host {vhost}",

@@ -66,7 +66,8 @@ def _reopen(group: QueueGroup, record: Reopened) -> None:
 
 
 def _park(group: QueueGroup, letter: CopiedDeadLetter, now: Now) -> None:
-    records, offset = group.records, letter.offset
+    records = group.records
+    offset = letter.offset
     group.parked.add(
         offset, ParkedRecord(letter.reason, letter.error, now.log_tick, WallMs(letter.parked_ms), letter.routed)
     )

@@ -197,14 +197,18 @@ def _require(holds: bool, what: str) -> None:
 
 
 def _enqueue(group: QueueId, message: queues_pb2.QueueIntroduce) -> QueueOp:
-    first, following = Offset(message.first), Offset(message.next)
+    first = Offset(message.first)
+    following = Offset(message.next)
     if following <= first:
         raise ValueError("an enqueue operation without records")
     if not (message.keys or message.lanes or message.specials or message.hidden or message.sizes):
         return Enqueue(group, first, following, (), (), (), (), (), message.is_gap)
     _require(not message.is_gap, "records inside of a gap")
     count = following - first
-    keys, lanes, hidden, sizes = tuple(message.keys), tuple(message.lanes), tuple(message.hidden), tuple(message.sizes)
+    keys = tuple(message.keys)
+    lanes = tuple(message.lanes)
+    hidden = tuple(message.hidden)
+    sizes = tuple(message.sizes)
     for what, values in (("hashes", keys), ("hashes", lanes), ("sizes", sizes)):
         if values and len(values) != count:
             raise ValueError(f"an enqueue operation with {len(values)} {what} for {count} records")
@@ -232,7 +236,8 @@ def _enqueue(group: QueueId, message: queues_pb2.QueueIntroduce) -> QueueOp:
 
 
 def _grant(group: QueueId, message: queues_pb2.QueueGrant) -> QueueOp:
-    most, secret = message.max, message.secret
+    most = message.max
+    secret = message.secret
     if not 1 <= most <= GRANT_MAX:
         raise ValueError(f"a lease request for an invalid number of records, {most}")
     if len(secret) != SECRET_BYTES:
@@ -241,8 +246,11 @@ def _grant(group: QueueId, message: queues_pb2.QueueGrant) -> QueueOp:
 
 
 def _settle(group: QueueId, message: queues_pb2.QueueSettle) -> QueueOp:
-    keys, offsets = tuple(message.processed_keys[:]), tuple(message.offsets[:])
-    reason, error, undelivered = message.reason, message.error, message.undelivered
+    keys = tuple(message.processed_keys[:])
+    offsets = tuple(message.offsets[:])
+    reason = message.reason
+    error = message.error
+    undelivered = message.undelivered
     if keys and len(keys) != len(offsets):
         raise ValueError(f"an acknowledgement with {len(keys)} idempotency keys for {len(offsets)} records")
     if keys and max(map(len, keys)) > PROCESSED_KEY_BYTES_MAX:
@@ -253,7 +261,8 @@ def _settle(group: QueueId, message: queues_pb2.QueueSettle) -> QueueOp:
         raise ValueError("an acknowledgement or rejection whose error text is too long")
     if undelivered and message.verdict != SettleKind.RELEASE:
         raise ValueError("an acknowledgement or rejection that marks records as undelivered but does not release them")
-    lease, kind = LeaseId(message.lease), SettleKind(message.verdict)
+    lease = LeaseId(message.lease)
+    kind = SettleKind(message.verdict)
     delay = message.delay_ms if message.HasField("delay_ms") else None
     return Settle(group, lease, message.secret, kind, offsets, delay, reason, error, keys, undelivered)
 
@@ -267,7 +276,8 @@ def _reserve(group: QueueId, message: queues_pb2.QueueReserve) -> QueueOp:
 
 
 def _routed(group: QueueId, message: queues_pb2.QueueRouted) -> QueueOp:
-    offsets, ticks = tuple(message.offsets), tuple(message.parked_ticks)
+    offsets = tuple(message.offsets)
+    ticks = tuple(message.parked_ticks)
     _require(
         len(ticks) in (0, len(offsets)),
         f"a dead-letter operation with {len(ticks)} parking times for {len(offsets)} records",

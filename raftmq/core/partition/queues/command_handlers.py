@@ -97,7 +97,8 @@ def grant(group: QueueGroup, op: commands.Grant, now: Now) -> commands.Granted:
     count = len(offsets)
     if settings.drain_per_s:
         group.drain.take(group.rate, now.log_tick, count)
-    lease_id, group.next_lease = group.next_lease, LeaseId(group.next_lease + 1)
+    lease_id = group.next_lease
+    group.next_lease = LeaseId(group.next_lease + 1)
     deadline = now.log_tick + (op.lease_ms or settings.lease_ms)
     lease = Lease(op.worker, op.secret, deadline, array("Q", sorted(offsets)))
     lease.granted_ms = now.wall_ms if settings.rules >= TIMED_RULES else 0
@@ -114,7 +115,8 @@ def describe_grant(group: QueueGroup, lease_id: LeaseId, lease: Lease, offsets: 
     """Return what a worker learns about the `offsets` that are in flight under a lease."""
     again: dict[int, tuple[int, int]] = {}
     if group.records.deliveries.pages:
-        deliveries, failures = group.records.deliveries, group.records.failures
+        deliveries = group.records.deliveries
+        failures = group.records.failures
         again = {offset: (deliveries[offset] + 1, failures[offset]) for offset in offsets if deliveries[offset]}
     first = group.records.first_delivered
     first_ms = {offset: first[offset] for offset in again if first[offset]}
@@ -125,7 +127,8 @@ def _take_runs(group: QueueGroup, count: int, run_max: int, now: Now) -> array[i
     """Take up to `count` records to deliver from a group that is ordered by key. Each ready record is followed by the
     next deliverable records of its key, up to `run_max` records per key.
     """
-    taken, records = array("Q"), group.records
+    taken = array("Q")
+    records = group.records
     while len(taken) < count and group.ready:
         taken += _take(group, 1, len(taken))
         for offset in islice(group.keys.behind_head(records.keys[taken[-1]]), min(run_max - 1, count - len(taken))):
@@ -142,7 +145,9 @@ def _take(group: QueueGroup, count: int, before: int = 0) -> array[int]:
 
     Priority turns follow from the number of deliveries so far, plus the `before` records already in the same grant.
     """
-    dispatch, records, turns = group.dispatch, group.records, group.settings.priority_turns
+    dispatch = group.dispatch
+    records = group.records
+    turns = group.settings.priority_turns
     if not turns or not dispatch.has_lanes:
         return dispatch.take(count)
     taken = dispatch.take(min(count, -(group.counters[QueueCounter.DELIVERED] + before + 1) % turns))
@@ -286,9 +291,11 @@ def _reserve(group: QueueGroup, op: commands.Reserve, lease: Lease | None) -> co
     if lease is None:
         return commands.Settled((Status.LEASE_EXPIRED,) * len(op.offsets))
     statuses: list[Status] = []
-    taken, mine = 0, set[int]()
+    taken = 0
+    mine = set[int]()
     for offset in op.offsets:
-        position, status = lease.position(offset), Status.LEASE_EXPIRED
+        position = lease.position(offset)
+        status = Status.LEASE_EXPIRED
         if position is not None and lease.outstanding & ~taken & 1 << position:
             taken |= 1 << position
             status = Status.OK
@@ -300,7 +307,8 @@ def _reserve(group: QueueGroup, op: commands.Reserve, lease: Lease | None) -> co
     if taken:
         group.leases.settle(op.lease, lease, taken, RESERVED)
         reserved = array("Q", [offset for at, offset in enumerate(lease.offsets) if taken >> at & 1])
-        lease_id, group.next_lease = group.next_lease, LeaseId(group.next_lease + 1)
+        lease_id = group.next_lease
+        group.next_lease = LeaseId(group.next_lease + 1)
         group.leases.add(lease_id, lease.part(0, reserved, op.producer_id))
     return commands.Settled(tuple(statuses))
 
@@ -330,7 +338,8 @@ def end_transaction(group: QueueGroup, producer_id: ProducerId, now: Now, *, com
 
 def _fail(group: QueueGroup, offset: int, reason: str, error: str, delay_ms: int | None, salt: int, now: Now) -> Status:
     """Handle a failed delivery: retry the record after a delay, or dead-letter or drop it."""
-    settings, records = group.settings, group.records
+    settings = group.settings
+    records = group.records
     failures = records.failures[offset] + 1
     records.set(records.failures, offset, failures)
     if group.breaker.failed(settings.breaker_failures, now.log_tick, settings.breaker_pause_ms):
@@ -389,7 +398,8 @@ def _requeue_together(group: QueueGroup, lease: Lease, offsets: list[int]) -> bo
     The result must be the same as that of ``count_delivery`` and ``_fail`` for each record. A test compares the two
     ways, so add to it any new setting that affects an expiry.
     """
-    settings, records = group.settings, group.records
+    settings = group.settings
+    records = group.records
     if settings.breaker_failures or not group.are_plain(offsets):
         return False
     deliveries = [count + 1 for count in records.deliveries.get_all(offsets)]
@@ -420,7 +430,9 @@ def retime(group: QueueGroup, op: commands.Retime, now: Now) -> commands.Retimed
     """Change the lease deadline of individual records, splitting each off into a lease of its own. If the deadline has
     already passed, that lease expires with the next log entry.
     """
-    leases, deadline, statuses = group.leases, now.log_tick + op.lease_ms, dict[int, Status]()
+    leases = group.leases
+    deadline = now.log_tick + op.lease_ms
+    statuses = dict[int, Status]()
     for offset in dict.fromkeys(op.offsets):
         lease_id, lease = leases.holding(op.lease, op.secret, offset, now.log_tick)
         mask = 0 if lease is None else lease.outstanding_mask(array("Q", [offset]))
@@ -439,7 +451,8 @@ def retime(group: QueueGroup, op: commands.Retime, now: Now) -> commands.Retimed
 
 
 def redrive(group: QueueGroup, op: commands.Redrive, now: Now) -> commands.Redriven:
-    records, limit = group.records, group.settings.redrives_max
+    records = group.records
+    limit = group.settings.redrives_max
     driven: list[int] = []
     not_parked: list[int] = []
     looping: list[int] = []
@@ -503,7 +516,9 @@ def sweep(group: QueueGroup, op: commands.Sweep, committed: Offset, now: Now) ->
     """Remove expired, overflowing or purged records from the queue group, oldest first. Records that are in flight or
     dead-lettered stay.
     """
-    how, most, below = QueueCounter[op.cause.name], swept_max(group, op.cause), min(op.below, committed)
+    how = QueueCounter[op.cause.name]
+    most = swept_max(group, op.cause)
+    below = min(op.below, committed)
     if op.cause is Cause.OVERFLOWED:
         idle = excess(group, below, op.keep, op.keep_bytes, most + 1)
         return commands.Swept(pass_over(group, 0, idle[:most], how, now), len(idle) <= most)

@@ -176,7 +176,8 @@ class Parked:
     def load_page(self, number: int, value: bytes) -> None:
         """Add a stored page. Raises DecodeError or ValueError if it is invalid."""
         row = queues_pb2.QueueParkedPageRow.FromString(value)
-        parked, routed = page_bits(row.parked), page_bits(row.routed)
+        parked = page_bits(row.parked)
+        routed = page_bits(row.routed)
         lengths = {parked.bit_count(), len(row.causes), len(row.log_ticks), len(row.wall_ms)}
         has_texts = len(lengths) == 1 and parked and max(row.causes) < len(row.reasons) == len(row.errors)
         if not has_texts or routed & ~parked or self.offsets.part(number << SHIFT, WIDTH):

@@ -65,7 +65,8 @@ class Line:
         return (entries[at] // 2 for at in range(self._first, len(entries)) if not entries[at] & 1)
 
     def add(self, offset: int) -> None:
-        entries, entry = self._entries, 2 * offset
+        entries = self._entries
+        entry = 2 * offset
         if entry > entries[-1]:
             entries.append(entry)
             return
@@ -85,7 +86,8 @@ class Line:
 
     def remove(self, offset: int) -> bool:
         """Remove an offset, and return whether any are left."""
-        entries, first = self._entries, self._first
+        entries = self._entries
+        first = self._first
         if entries[first] == 2 * offset:
             first += 1
             while self._gone and entries[first] & 1:
@@ -231,7 +233,8 @@ class _Lanes(OffsetsByHash):
 
     def upcoming(self, cursor: int) -> Iterator[tuple[int, int]]:
         """Yield what repeated calls of `take` would return."""
-        order, at = self._order, bisect_right(self._order, cursor)
+        order = self._order
+        at = bisect_right(self._order, cursor)
         lanes = (order[(at + step) % len(order)] for step in range(len(order)))
         turn: Iterable[tuple[int, Iterator[int]]] = ((lane, self.offsets(lane)) for lane in lanes)
         while turn:
@@ -309,7 +312,8 @@ class Dispatch:
 
     def upcoming(self) -> Iterator[int]:
         """Yield the ready records in the order of `take`, without removing them."""
-        cursor, seen = self.cursor, set[int]()
+        cursor = self.cursor
+        seen = set[int]()
         for priority in sorted(self._lanes, reverse=True):
             for lane, offset in self._lanes[priority].upcoming(cursor):
                 cursor = lane
@@ -356,7 +360,8 @@ class Schedule:
         return (len(self._pages) * 6 + (len(self._pages) - len(self._unread)) * len(newest)) * _TIMER_BYTES
 
     def add(self, time: int, offset: int) -> None:
-        number, packed = offset >> SHIFT, _packed(time, offset)
+        number = offset >> SHIFT
+        packed = _packed(time, offset)
         page = self._pages.get(number)
         if page is None:
             page = self._pages[number] = [packed]

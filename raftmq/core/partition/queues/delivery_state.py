@@ -253,7 +253,8 @@ class QueueGroup:
 
     def is_exhausted(self, offset: int) -> bool:
         """Return whether the record has reached the queue group's maximum number of deliveries."""
-        records, limit = self.records, self.settings.deliveries_max
+        records = self.records
+        limit = self.settings.deliveries_max
         return bool(limit) and records.deliveries[offset] >= limit * (1 + records.redrives[offset])
 
     def are_plain(self, offsets: Sequence[int]) -> bool:
@@ -263,7 +264,8 @@ class QueueGroup:
         """
         if self.is_ordered or self.settings.is_fair or offsets[0] < self.expired_below:
             return False
-        records, pages = self.records, {offset >> SHIFT for offset in offsets}
+        records = self.records
+        pages = {offset >> SHIFT for offset in offsets}
         columns = records.priorities, records.due, records.first_due, records.expires
         return all(column.pages.keys().isdisjoint(pages) for column in columns)
 
@@ -495,7 +497,8 @@ class QueueGroup:
         """
         assert not self.is_ordered
         assert not self.dispatch.has_lanes
-        ready, closed = self.dispatch.ready, 0
+        ready = self.dispatch.ready
+        closed = 0
         for page in ready.pages():
             before = (1 << max(0, min(PAGE, below - page * PAGE))) - 1
             if bits := ready.page(page) & before & ~self.held.offsets.page(page):
@@ -591,7 +594,8 @@ class QueueGroup:
         Records without a key, lane or priority need no work of their own if all of them are ready, or all are
         scheduled for later.
         """
-        number, records = first >> SHIFT, self.records
+        number = first >> SHIFT
+        records = self.records
         if first < self.expired_below:
             for offset in takewhile(self.expired_below.__gt__, _offsets(first, idle)):
                 self.defer_expiry(offset)

@@ -143,7 +143,8 @@ class Lease:
         """Decode a stored lease. Raises ValueError or DecodeError if it is invalid."""
         row = queues_pb2.QueueLeaseRow.FromString(value)
         lease = cls(row.worker, row.secret, row.deadline, array("Q", row.offsets), ProducerId(row.producer_id))
-        lease.origin, lease.granted_ms = LeaseId(row.origin), row.granted_ms
+        lease.origin = LeaseId(row.origin)
+        lease.granted_ms = row.granted_ms
         lease.outstanding = int.from_bytes(row.outstanding, "little")
         stored = {
             SettleKind.ACK: row.acked, SettleKind.RELEASE: row.released,

@@ -217,7 +217,8 @@ def members(number: int, bits: int) -> Iterator[int]:
 
 def page_mask(number: int, first: int, after: int) -> int:
     """Return the bitmap of the offsets in [first, after) that lie in the page with this `number`."""
-    first, after = max(first, number << SHIFT), min(after, (number + 1) << SHIFT)
+    first = max(first, number << SHIFT)
+    after = min(after, (number + 1) << SHIFT)
     return _mask(first, after) if first < after else 0
 
 
@@ -250,10 +251,12 @@ def _masks(first: int, after: int) -> Iterator[tuple[int, int]]:
 
 def _gathered(offsets: Sequence[int]) -> Iterator[tuple[int, int]]:
     """Convert the ascending `offsets` to a chunked bitmap, as (chunk number, bits) pairs."""
-    number, mask = offsets[0] >> SHIFT, 0
+    number = offsets[0] >> SHIFT
+    mask = 0
     for offset in offsets:
         if offset >> SHIFT != number:
             yield number, mask
-            number, mask = offset >> SHIFT, 0
+            number = offset >> SHIFT
+            mask = 0
         mask |= 1 << (offset & _LAST)
     yield number, mask

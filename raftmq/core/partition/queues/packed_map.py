@@ -8,7 +8,8 @@ from collections.abc import Iterator
 
 _BUCKET_MASK = 1_024 - 1
 """With a million items, an insertion moves about 8 kB."""
-_ITEM_BYTES, _BUCKET_BYTES = 17, 280
+_ITEM_BYTES = 17
+_BUCKET_BYTES = 280
 
 
 class PackedMap:

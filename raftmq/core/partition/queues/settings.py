@@ -155,5 +155,6 @@ class QueueSettings:
                 f"queue group settings that need version {message.rules} of the delivery semantics, which this "
                 "release does not support"
             )
-        is_failure, parts = not message.expiry_is_no_failure, message.drain_parts or 1
+        is_failure = not message.expiry_is_no_failure
+        parts = message.drain_parts or 1
         return from_message(cls, message, expiry_is_failure=is_failure, drain_parts=parts)

@@ -96,7 +96,10 @@ def all_keys(queue_id: QueueId, group: QueueGroup, paged_below: int) -> Iterator
     longer in use.
     """
     yield StateKind.QUEUE_GROUP, group_key(queue_id)
-    leases, records, parked, processed = group.leases, group.records, group.parked, group.processed
+    leases = group.leases
+    records = group.records
+    parked = group.parked
+    processed = group.processed
     pages = [*parked.pages(), *(offset >> SHIFT for offset in parked.changed)]
     for kind, numbers, changed in (
         (StateKind.QUEUE_OPEN, group.open.pages(), group.open.changed),
@@ -140,7 +143,8 @@ def restore_group(value: bytes, held: HeldRecords) -> QueueGroup:
     """
     row = queues_pb2.QueueGroupRow.FromString(value)
     group = QueueGroup(QueueSettings.from_proto(row.settings), row.start, held)
-    group.frontier, group.closed = row.frontier, row.closed
+    group.frontier = row.frontier
+    group.closed = row.closed
     group.expired_below = row.expired_below
     group.next_lease = LeaseId(row.next_lease)
     if len(row.counters) > len(QueueCounter):

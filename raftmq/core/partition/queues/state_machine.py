@@ -124,7 +124,8 @@ class Queues:
         if self._due is None:
             tick = wall = None
             for group in self.groups.values():
-                tick, wall = earliest(tick, group.next_tick()), earliest(wall, group.next_wall())
+                tick = earliest(tick, group.next_tick())
+                wall = earliest(wall, group.next_wall())
             self._due = Due(tick, wall)
         return self._due
 
@@ -156,7 +157,8 @@ class Queues:
         """
         if with_idle:
             return list(islice(self._open_in_log(below), most))
-        found, keepers = set[int](), self.keepers()
+        found = set[int]()
+        keepers = self.keepers()
         for queue_id, group in self.groups.items():
             if queue_id in keepers:
                 found.update(self._first_in_log(group.set_aside(), below, most))
@@ -320,7 +322,9 @@ class Queues:
     def page(self) -> None:
         """Store the next dead letters and held records in pages, and free the next orphans."""
         sets = [self.held.offsets, *(group.parked.offsets for group in self.groups.values())]
-        first, below, count = self.paged_below, _ALL, 0
+        first = self.paged_below
+        below = _ALL
+        count = 0
         for part, _ in groupby(merge(*(offsets.parts(WIDTH, first) for offsets in sets))):
             if count >= PAGED_MAX:
                 below = part
@@ -547,13 +551,12 @@ class Queues:
         offset = self._nearest(op.offset, group.settings, bounds)
         self._remove(op.group, group)
         recreated = QueueGroup(group.settings, offset, self.held)
-        recreated.next_lease, recreated.counters = group.next_lease, group.counters
+        recreated.next_lease = group.next_lease
+        recreated.counters = group.counters
         recreated.counters[QueueCounter.HIDDEN] = 0
-        recreated.drain, recreated.breaker, recreated.dispatch.cursor = (
-            group.drain,
-            group.breaker,
-            group.dispatch.cursor,
-        )
+        recreated.drain = group.drain
+        recreated.breaker = group.breaker
+        recreated.dispatch.cursor = group.dispatch.cursor
         recreated.processed.total = group.processed.total
         self.groups[op.group] = recreated
         return commands.Sought(offset)
@@ -605,5 +608,7 @@ class Queues:
         and dead-lettered records do not count, nor do records with a copy outside the log. If no record counts, return
         the next offset to enqueue.
         """
-        ready, waiting, held = group.dispatch.ready, group.waiting, self.held.offsets
+        ready = group.dispatch.ready
+        waiting = group.waiting
+        held = self.held.offsets
         return min(next(offsets.without(held), group.frontier) for offsets in (ready, waiting))

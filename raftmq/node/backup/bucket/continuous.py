@@ -134,7 +134,8 @@ class ContinuousBackup:
         raise AssertionError("the tasks end only by raising")
 
     async def _repeat(self, failure: str, work: Callable[[], Awaitable[None]], every_ms: int) -> NoReturn:
-        now, retry_s = asyncio.get_running_loop().time, RETRY_AFTER_S
+        now = asyncio.get_running_loop().time
+        retry_s = RETRY_AFTER_S
         while True:
             due = now() + every_ms / 1000
             try:
@@ -166,7 +167,8 @@ class ContinuousBackup:
         elif self._chain is not None and not await continues(self.source, self._chain):
             await self._resume(leaving=self._history)
         if (chain := self._chain) is not None and chain.last is not None:
-            folder, last = layout.history_folder(self._history), chain.last
+            folder = layout.history_folder(self._history)
+            last = chain.last
             later = [info.key for info in await retried(lambda: self.store.list(folder, last.key))]
             if not await self._continues_others(layout.points_in(later)):
                 await self._resume(leaving=self._history)
@@ -205,12 +207,14 @@ class ContinuousBackup:
         newest = {point.history: point for point in sorted(points, key=lambda point: (point.chain, point.id))}
         taken = {*newest, leaving} - {""}
         newest.pop(leaving, None)
-        chain, unreadable = None, []
+        chain = None
+        unreadable = []
         for last in sorted(newest.values(), key=lambda point: point.id, reverse=True):
             if (found := await self._load(last)) is None:
                 unreadable.append(last.history)
             elif await continues(self.source, found):
-                history, chain = last.history, found
+                history = last.history
+                chain = found
                 break
         else:
             history = unreadable[0] if unreadable else layout.new_history(self.cluster_id, taken)
@@ -267,7 +271,8 @@ class ContinuousBackup:
             self._writing.remove(chain.objects.chain)
         assert chain.last is not None
         if chain.last.is_full and chain.last.history == self._history:
-            self._chain, self.needs_new_chain = chain, False
+            self._chain = chain
+            self.needs_new_chain = False
         self._has_point.set()
         if chain.last.is_complete:
             self.last_complete_ms = max(chain.last.began_ms, self.last_complete_ms or 0)

@@ -56,7 +56,8 @@ async def download(
     """
     objects = ChainObjects(store, point.chain, key)
     contents = await read_contents(objects, point)
-    chain, summary = contents.chain, Manifest.decode(contents.manifest.summary)
+    chain = contents.chain
+    summary = Manifest.decode(contents.manifest.summary)
     all_topics = {record.topic for record in chain.groups.values()} | {missing.topic for missing in summary.missing}
     if TRANSACTIONS_TOPIC in all_topics and not summary.has_consistent_cut:
         topics = None  # Any topic may have the only marker that shows that a transaction committed.

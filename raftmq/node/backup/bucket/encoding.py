@@ -35,7 +35,9 @@ FORMAT = 1
 _MAGIC = b"RMQP"
 _HEADER = struct.Struct(">4sH8s")
 _NO_KEY = bytes(8)
-_KEY_BYTES, _NONCE_BYTES, _DIGEST_BYTES = 32, 12, 16
+_KEY_BYTES = 32
+_NONCE_BYTES = 12
+_DIGEST_BYTES = 16
 
 
 class WrongKey(NoBackup):

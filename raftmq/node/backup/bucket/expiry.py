@@ -20,7 +20,8 @@ def expired_chains(keys: Sequence[str], since_ms: int) -> set[str]:
     They ended before the newest complete restore point at that time, so the last complete one never expires. Chains
     whose first run was interrupted have only packs, and expire in the same way.
     """
-    points, successor = layout.points_in(keys), _successor(keys, since_ms)
+    points = layout.points_in(keys)
+    successor = _successor(keys, since_ms)
     horizon_ms = 0 if successor is None else successor.began_ms
     latest_ms = {chain: layout.time_of(chain) for chain in set(map(layout.chain_of_pack, keys)) if chain}
     latest_ms |= {point.chain: point.began_ms for point in points}
@@ -49,7 +50,9 @@ class Expiry:
     """Deletes a chain only after the restore point that replaces it has been read back whole."""
 
     def __init__(self, store: ObjectStore, key: Key | None, on_problem: Callable[[str], None]) -> None:
-        self._store, self._key, self._on_problem = store, key, on_problem
+        self._store = store
+        self._key = key
+        self._on_problem = on_problem
         self._read_back = ""
         """The chain that was read back for deletions that have not succeeded yet."""
         self._reported: set[str] = set()

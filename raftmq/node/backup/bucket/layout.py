@@ -30,7 +30,8 @@ _ID = r"[0-9]{8}T[0-9]{6}\.[0-9]{3}Z-[0-9a-f]{8}"
 _CHAIN = rf"{CHAINS}/[0-9A-Za-z_-]+/({_ID})"
 _POINT = re.compile(rf"({_CHAIN})/points/({_ID})\.(0|[1-9][0-9]{{0,10}})(\.incomplete)?")
 _PACK = re.compile(rf"({_CHAIN})/packs/{_ID}\.[0-9]{{8}}")
-_EPOCH, _MILLISECOND = datetime.fromtimestamp(0, UTC), timedelta(milliseconds=1)
+_EPOCH = datetime.fromtimestamp(0, UTC)
+_MILLISECOND = timedelta(milliseconds=1)
 
 
 class AmbiguousPoint(NoBackup):

@@ -15,7 +15,8 @@ from raftmq.node.backup.bucket.continuous import ContinuousBackup
 
 class BackupMetrics(Collector):
     def __init__(self, backup: ContinuousBackup, every_ms: int) -> None:
-        self._backup, self._every_ms = backup, every_ms
+        self._backup = backup
+        self._every_ms = every_ms
 
     def collect(self) -> Iterator[Metric]:
         last_ms = self._backup.last_complete_ms

@@ -71,7 +71,9 @@ class ChainObjects:
     """The objects in the folder `chain`. Methods raise ObjectStoreError, and DamagedBackup with the object's name."""
 
     def __init__(self, store: ObjectStore, chain: str, key: Key | None) -> None:
-        self.store, self.chain, self.codec = store, chain, ChainCodec(chain, key)
+        self.store = store
+        self.chain = chain
+        self.codec = ChainCodec(chain, key)
 
     async def put(self, key: str, data: bytes) -> None:
         async def attempt() -> None:
@@ -98,7 +100,8 @@ class ChainObjects:
         """Yield each block's position in `blocks` and its compressed frame, in the order in which they were written."""
 
         async def read(run: list[int]) -> list[tuple[int, bytes]]:
-            pack, start = blocks[run[0]].pack, blocks[run[0]].offset
+            pack = blocks[run[0]].pack
+            start = blocks[run[0]].offset
             length = max(blocks[at].offset + blocks[at].length for at in run) - start
             return await self._read(
                 layout.pack_key(self.chain, pack),
@@ -139,7 +142,9 @@ def _runs(blocks: Sequence[StoredBlock]) -> Iterator[list[int]]:
     run: list[int] = []
     for at in sorted(range(len(blocks)), key=lambda at: (blocks[at].pack, blocks[at].offset)):
         if run:
-            first, last, block = blocks[run[0]], blocks[run[-1]], blocks[at]
+            first = blocks[run[0]]
+            last = blocks[run[-1]]
+            block = blocks[at]
             is_near = block.offset - last.offset - last.length <= GAP_BYTES_MAX
             if block.pack != last.pack or not is_near or block.offset - first.offset >= RANGE_BYTES_MAX:
                 yield run

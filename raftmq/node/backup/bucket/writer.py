@@ -31,13 +31,16 @@ class _Packs:
     """Concatenates blocks into packs. A caller that fills a pack uploads it, while other callers fill the next."""
 
     def __init__(self, objects: ChainObjects, point_id: str, pack_bytes: int) -> None:
-        self._objects, self._point_id, self._pack_bytes = objects, point_id, pack_bytes
+        self._objects = objects
+        self._point_id = point_id
+        self._pack_bytes = pack_bytes
         self._buffer = bytearray()
         self.sizes: dict[str, int] = {}
         """The packs whose upload has begun."""
 
     async def add(self, frame: bytes, last_index: int = 0) -> StoredBlock:
-        name, offset = self._name, len(self._buffer)
+        name = self._name
+        offset = len(self._buffer)
         self._buffer += self._objects.codec.seal(frame, name)
         length = len(self._buffer) - offset
         if len(self._buffer) >= self._pack_bytes:
@@ -46,7 +49,9 @@ class _Packs:
 
     async def flush(self) -> None:
         if self._buffer:
-            name, data, self._buffer = self._name, bytes(self._buffer), bytearray()
+            name = self._name
+            data = bytes(self._buffer)
+            self._buffer = bytearray()
             self.sizes[name] = len(data)
             await self._objects.put(layout.pack_key(self._objects.chain, name), data)
 
@@ -102,8 +107,11 @@ class _EarlierCopy:
     def __init__(
         self, writer: PointWriter, record: StoredGroup, state: list[bytes], lost: tuple[LostRecords, ...]
     ) -> None:
-        self._writer, self._record, self._state = writer, record, state
-        self.first_index, self.lost = record.first_index, lost
+        self._writer = writer
+        self._record = record
+        self._state = state
+        self.first_index = record.first_index
+        self.lost = lost
 
     @cached_property
     def head(self) -> SnapshotHead:
@@ -129,7 +137,9 @@ class PointWriter:
     def __init__(
         self, chain: Chain, point_id: str, pack_bytes: int = PACK_BYTES, previous: Chain | None = None
     ) -> None:
-        self._chain, self._id, self._previous = chain, point_id, previous
+        self._chain = chain
+        self._id = point_id
+        self._previous = previous
         self._salvageable: Contents | None = None
         self._packs = _Packs(chain.objects, point_id, pack_bytes)
         self._copies: dict[tuple[int, bool], _Copy] = {}
@@ -162,7 +172,8 @@ class PointWriter:
         return ()
 
     async def end(self, manifest: Manifest) -> None:
-        chain, objects = self._chain, self._chain.objects
+        chain = self._chain
+        objects = self._chain.objects
         copies = [self._copies[file.group, False] for file in manifest.files]
         changed = [copy for copy in copies if self._has_changed(copy)]
         for copy in changed:

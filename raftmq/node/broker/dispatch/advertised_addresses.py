@@ -37,7 +37,8 @@ def with_addresses(method: AnyMethod, serve: Serve, address_of: AddressOf) -> Se
             nodes = [node.info for node in response.nodes]
         for node in nodes:
             if (address := address_of(NodeId(node.node_id))) is not None:
-                node.host, node.port = address.host, address.port
+                node.host = address.host
+                node.port = address.port
         return response.SerializeToString()
 
     return call

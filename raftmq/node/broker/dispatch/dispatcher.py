@@ -200,7 +200,8 @@ class CallDispatcher:
                 if target.group != CONTROLLER_GROUP and target.group not in self._controller.image.groups:
                     # The topic was deleted, so no leader will come. Validating the request again raises the right
                     # error.
-                    responders, data = self.find(method, request, context), None
+                    responders = self.find(method, request, context)
+                    data = None
                     if not isinstance(responders, Target):
                         continue
                     target = responders

@@ -238,7 +238,8 @@ class ClientServer:
 
         Streams end with SHUTTING_DOWN, since they would otherwise stay open.
         """
-        server, self._server = self._server, None
+        server = self._server
+        self._server = None
         if self._watch is not None:
             self._watch.cancel()
         self._health.end()
@@ -282,7 +283,9 @@ class ClientServer:
         return handlers
 
     def _behaviour(self, method: AnyMethod) -> Behaviour:
-        dispatcher, budget, work_class = self._dispatcher, self._budget, work_class_of(method)
+        dispatcher = self._dispatcher
+        budget = self._budget
+        work_class = work_class_of(method)
 
         async def call(request: bytes, context: Context) -> bytes:
             client = _client.get()
@@ -307,7 +310,8 @@ class ClientServer:
 
     async def _serve(self, method: AnyMethod, request: bytes, context: Context, activity: GrpcActivity) -> bytes:
         """Serve a unary call that has got its first turn."""
-        dispatcher, client = self._dispatcher, _client.get()
+        dispatcher = self._dispatcher
+        client = _client.get()
         if held_s := leave_window():
             add_wait_s(held_s)
         if method.produces or method.fetches:
@@ -336,13 +340,17 @@ class ClientServer:
         return self._dispatcher.serve(method.path, request, remaining_ms, _client.get().caller, activity=activity)
 
     def _streaming(self, entry: StreamHandler) -> Behaviour:
-        method, dispatcher, budget, identification = entry.method, self._dispatcher, self._budget, self._identification
+        method = entry.method
+        dispatcher = self._dispatcher
+        budget = self._budget
+        identification = self._identification
 
         async def call(requests: AsyncIterator[bytes], context: Context) -> None:
             leave_window()
             client = _client.get()
             # Quotas may be set while the stream is open.
-            quotas, quota_principal = dispatcher.quotas, client.quota
+            quotas = dispatcher.quotas
+            quota_principal = client.quota
 
             async def send(response: bytes) -> None:
                 if quotas.active:  # A client that has read the response may cancel the call before the write returns.

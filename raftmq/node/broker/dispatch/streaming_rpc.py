@@ -116,7 +116,8 @@ class Stream:
 
     def close(self) -> None:
         """Clean up after the handler has finished."""
-        activity, self._activity = self._activity, None
+        activity = self._activity
+        self._activity = None
         if activity is not None:
             activity.end(self._source)
         if self._ended.done():

@@ -36,4 +36,5 @@ def redact(comparison: mirrors_pb2.Comparison, sees: Sees) -> None:
             finding.topic = ""
         is_visible = finding.topic and finding.kind != "bindings"
         if finding.text and not (is_visible and (not finding.group or sees(Resource.GROUP, finding.group))):
-            finding.text, finding.group = _HIDDEN, ""
+            finding.text = _HIDDEN
+            finding.group = ""

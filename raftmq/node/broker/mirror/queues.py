@@ -63,7 +63,8 @@ class MirroredQueueMethods:
     @asynccontextmanager
     async def _group(self, request: Any, context: CallContext) -> AsyncIterator[GroupCalls]:
         """Yield the queue group that `request` names, registered in its partition, within the call's time limit."""
-        partition, record = self._partition(request), self._queue_groups.group(request.topic, request.group)
+        partition = self._partition(request)
+        record = self._queue_groups.group(request.topic, request.group)
         try:
             async with asyncio.timeout(context.within(LIMIT_MS) / 1000):
                 group = await self._view.queues.group(partition, record)
@@ -147,7 +148,9 @@ class MirroredQueueMethods:
 
 def _checked(wire: mirrored_queues_pb2.QueueRange) -> SourceRange:
     """Convert a range. Raises InvalidArgument if it contradicts itself."""
-    first, after, page = wire.first_offset, wire.next_offset, wire.first_offset >> SHIFT
+    first = wire.first_offset
+    after = wire.next_offset
+    page = wire.first_offset >> SHIFT
     if not wire.finished_from <= first < after <= min((page + 1) << SHIFT, OFFSET_MAX):
         raise InvalidArgument(
             "a range needs at least one offset, within one page, from finished_from on", field="range"

@@ -33,7 +33,8 @@ class SealMethods:
         expect_at_most(RECORDS_MAX, len(request.records), "records")
         await self._view.until_replayed(context)
         self._view.topic(request.topic)
-        seals, response = self._view.image.users.seals, mirrors_pb2.VerifySealsResponse()
+        seals = self._view.image.users.seals
+        response = mirrors_pb2.VerifySealsResponse()
         response.header.CopyFrom(self._view.controller_header())
         for index, record in enumerate(request.records):
             for name in seal_names(record):
@@ -49,7 +50,8 @@ class SealMethods:
         if any(index >= len(request.records) or name not in SEAL_HEADERS for index, name in wanted):
             raise InvalidArgument("must name a seal header and one of the records", field="seals")
         await self._view.until_replayed(context)
-        seals, response = self._view.image.users.seals, mirrors_pb2.SignRecordsResponse()
+        seals = self._view.image.users.seals
+        response = mirrors_pb2.SignRecordsResponse()
         response.header.CopyFrom(self._view.controller_header())
         if seals.secret:
             for index, name in sorted(wanted):

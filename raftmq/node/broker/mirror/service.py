@@ -124,7 +124,8 @@ class MirrorService:
             record = self._queue_groups.group(topic.name, position.group)
             queue = await self._view.queues.group(group, record)
             self._partitions.leader(group).admit()
-            machine, state = queue.driver.machine, queue.state
+            machine = queue.driver.machine
+            state = queue.state
             first = machine.whole_from if state is None else machine.queues.first_readable(state.settings)
             offset = Offset(max(first, min(position.offset, machine.next_offset)))
             is_in_log = position.offset >= first
@@ -139,7 +140,8 @@ class MirrorService:
 
     async def _store_comparison(self, group: GroupId, comparison: mirrors_pb2.Comparison) -> None:
         """Replicate a comparison that has changed, because nobody can repeat it once the source is lost."""
-        leader, encoded = self._partitions.leader(group), comparison.SerializeToString(deterministic=True)
+        leader = self._partitions.leader(group)
+        encoded = comparison.SerializeToString(deterministic=True)
         if encoded != leader.stored_comparison and self._view.image.cluster_version >= FAILBACK:
             leader.admit()
             await self._partitions.propose(group, commands.ComparisonCommand(encoded))
@@ -187,7 +189,8 @@ class MirrorService:
         topic = self._view.topic(request.topic)
         partition = self._view.partition(topic, request.partitions[0])
         await self._view.replicas.barrier(partition.group, context.within(LIMIT_MS))
-        leader, response = self._partitions.leader(partition.group), self._description(topic)
+        leader = self._partitions.leader(partition.group)
+        response = self._description(topic)
         lag = leader.lag(self._clock.tick(), self._clock.wall_ms())
         described = response.partitions.add(
             partition=partition.partition,
@@ -228,7 +231,8 @@ class MirrorService:
     ) -> mirrors_pb2.PromoteTopicResponse:
         topic = self._view.topic(request.topic, topic_id=request.topic_id)
         if topic.mirror_source:
-            epoch, records_lineage = topic.mirror_epoch, self._view.image.cluster_version >= FAILBACK
+            epoch = topic.mirror_epoch
+            records_lineage = self._view.image.cluster_version >= FAILBACK
             fences = [
                 SubRequest(
                     mirrors_pb2.FenceMirrorRequest(

@@ -50,8 +50,10 @@ from raftmq.node.queues.request_types import GroupDepth
 from raftmq.v1 import queue_pb2
 
 LIMIT_MS = 10_000
-PEEK_DEFAULT, PEEK_MAX = 100, 1_000
-REDRIVE_DEFAULT, REDRIVE_MAX = 1_000, 100_000
+PEEK_DEFAULT = 100
+PEEK_MAX = 1_000
+REDRIVE_DEFAULT = 1_000
+REDRIVE_MAX = 100_000
 REDRIVE_LIMIT_MS = 30_000
 OFFSETS_MAX = 10_000
 
@@ -198,7 +200,8 @@ class QueueAdminMethods:
 
     async def redrive(self, request: queue_pb2.RedriveRequest, context: CallContext) -> queue_pb2.RedriveResponse:
         partition, _, group = await self._leader(request)
-        messages, timeout_ms = request.max_messages or REDRIVE_DEFAULT, context.within(_redrive_limit_ms(request))
+        messages = request.max_messages or REDRIVE_DEFAULT
+        timeout_ms = context.within(_redrive_limit_ms(request))
         count = await redrive(
             group, RedriveRequest(_filter(request.filter), messages, timeout_ms, request.rate_per_s, request.dry_run)
         )
@@ -335,7 +338,8 @@ class QueueAdminMethods:
     async def cancel(
         self, request: queue_pb2.CancelScheduledRequest, context: CallContext
     ) -> queue_pb2.CancelScheduledResponse:
-        partition, topic = self._partition(request), self._topic(request)
+        partition = self._partition(request)
+        topic = self._topic(request)
         records = [
             record
             for _, record in sorted(self._view.image.queue_groups.items())
@@ -377,7 +381,8 @@ class QueueAdminMethods:
         """
         topic = self._topic(request)
         number = request.partitions[0] if _has_list(request) else request.partition
-        partition, record = self._view.partition(topic, number), self._known_group(request)
+        partition = self._view.partition(topic, number)
+        record = self._known_group(request)
         return partition, record, await self._view.queues.group(partition.group, record)
 
     def _merge(self, response_class: type[Any], answers: Answers[SubRequest, Any]) -> Any:
@@ -462,7 +467,8 @@ def _check_keys(keys: Sequence[bytes]) -> None:
 
 
 def _counts(partition: int, depth: GroupDepth) -> queue_pb2.QueueCounts:
-    known, unseen = depth.counts, depth.unseen
+    known = depth.counts
+    unseen = depth.unseen
     if known is None:
         return queue_pb2.QueueCounts(partition=partition, unseen=unseen)
     counters = known.counters

@@ -106,7 +106,8 @@ class Copies:
         Raises UnknownExchange, Unroutable, InvalidArgument if the routing key is not text, or PreconditionFailed if the
         route is a cycle or reaches an SNS filter.
         """
-        settings, topics = self._settings, tuple[str, ...]((self._settings.dead_letter_topic,))
+        settings = self._settings
+        topics = tuple[str, ...]((self._settings.dead_letter_topic,))
         if exchange := settings.dead_letter_exchange:
             headers = [(header.name, header.value) for header in letter.record.headers]
             try:
@@ -152,12 +153,14 @@ class Copies:
         millisecond.
         """
         for (_, shares), together in groupby(letters, lambda letter: (letter.parked_tick, self.shares(letter))):
-            run, size = list[DeadLetter](), PLAIN_ROOM
+            run = list[DeadLetter]()
+            size = PLAIN_ROOM
             for letter in together:
                 more = letter.record.ByteSize() + len(letter.error.encode()) + self._about_bytes
                 if run and (not shares or size + more > batch_bytes):
                     yield run
-                    run, size = [], PLAIN_ROOM
+                    run = []
+                    size = PLAIN_ROOM
                 run.append(letter)
                 size += more
             yield run
@@ -172,7 +175,8 @@ class Copies:
         if len(run) == 1:
             return [self._single_copy_request(name, topic, run[0])]
         digest = blake2b(repr([letter.offset for letter in run]).encode(), digest_size=8).hexdigest()
-        message_id, count = f"{run[0].message_id}+{digest}", 1 if topic is None else len(topic.partitions)
+        message_id = f"{run[0].message_id}+{digest}"
+        count = 1 if topic is None else len(topic.partitions)
         records = [self._copy(letter, self._about(letter)) for letter in run]
         anywhere = {partition_for_key(message_id.encode(), count): range(len(records))}
         return [
@@ -194,7 +198,8 @@ class Copies:
         )
         if topic is None or plain.ByteSize() + PLAIN_ROOM <= topic.settings.max_batch_bytes:
             return plain
-        about, key = self._about(letter), letter.record.key if letter.record.HasField("key") else message_id.encode()
+        about = self._about(letter)
+        key = letter.record.key if letter.record.HasField("key") else message_id.encode()
         partition = partition_for_key(key, len(topic.partitions))
         for headers, known_by in (
             (about, message_id),
@@ -234,7 +239,8 @@ class Copies:
         A message can pass through an exchange any number of times, so it keeps only the headers from the last time that
         it was dead-lettered.
         """
-        original, settings = letter.record, self._settings
+        original = letter.record
+        settings = self._settings
         # The content of batches is not checked when they are appended: values out of range must not prevent the copy.
         timestamp_ms = original.timestamp_ms if 0 <= original.timestamp_ms <= TIMESTAMP_MAX_MS else 0
         record = types_pb2.Record(timestamp_ms=timestamp_ms, priority=min(PRIORITY_MAX, original.priority))
@@ -262,10 +268,12 @@ class Copies:
 
         Long values are split. Headers that a record cannot have, and forged ones, are listed in `OTHER_HEADERS`.
         """
-        settings, is_authentic = self._settings, self._is_authentic(letter)
+        settings = self._settings
+        is_authentic = self._is_authentic(letter)
         replaced = [DEAD_LETTER_PREFIX] if settings.dead_letter_exchange else [PATH, DEAD_LETTER_SEAL]
         prefixes = (*replaced, KAFKA_DEAD_LETTER_PREFIX) if settings.is_share else tuple(replaced)
-        kept, other = list[Header](), list[Header]()
+        kept = list[Header]()
+        other = list[Header]()
         for name, value in headers_of(letter.record):
             pieces = split_long_value(value)
             if name.startswith(DEAD_LETTER_PREFIX) and not is_authentic:

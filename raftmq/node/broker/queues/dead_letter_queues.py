@@ -35,7 +35,8 @@ class DeadLetterQueues:
         self._router = Router(image.exchanges)
         by_route = defaultdict[tuple[str, str, str], list[DeadLetterSource]](list)
         for group in image.queue_groups.values():
-            settings, topic = group.settings, image.topic_by_id(group.topic_id)
+            settings = group.settings
+            topic = image.topic_by_id(group.topic_id)
             route = (settings.dead_letter_topic, settings.dead_letter_exchange, settings.dead_letter_routing_key)
             if any(route) and topic is not None:
                 by_route[route].append(DeadLetterSource(topic, group))
@@ -56,7 +57,9 @@ class DeadLetterQueues:
         may_use_headers = (ExchangeKind.HEADERS, ExchangeKind.CONSISTENT_HASH)
         if key and exchange in exchanges and exchanges[exchange].kind not in may_use_headers:
             return self._router.route(exchange, key).topics
-        topics, reached, pending = dict[str, None](), {exchange}, [exchange]
+        topics = dict[str, None]()
+        reached = {exchange}
+        pending = [exchange]
         while pending:
             if (record := exchanges.get(pending.pop())) is not None:
                 topics.update((binding.topic, None) for binding in record.bindings if binding.topic)

@@ -95,8 +95,10 @@ class DeadLetters:
         """Keep copying a queue group's dead letters to their dead-letter topics, and retry failures, until none are
         left or this node no longer leads the partition.
         """
-        loop, woken = asyncio.get_running_loop(), self._woken[partition, queue]
-        stuck, stuck_since = OffsetSet(), None
+        loop = asyncio.get_running_loop()
+        woken = self._woken[partition, queue]
+        stuck = OffsetSet()
+        stuck_since = None
         try:
             while True:
                 woken.clear()
@@ -111,7 +113,8 @@ class DeadLetters:
                     async with asyncio.timeout_at(again):
                         await woken.wait()
                 if loop.time() >= again or not woken.is_set():
-                    stuck, stuck_since = OffsetSet(), None
+                    stuck = OffsetSet()
+                    stuck_since = None
         finally:
             del self._woken[partition, queue]
 
@@ -125,7 +128,8 @@ class DeadLetters:
         """
         while True:
             image = self._view.image
-            group, found = image.queue_groups.get(queue), image.partition(partition)
+            group = image.queue_groups.get(queue)
+            found = image.partition(partition)
             if not (group and found and group.settings.has_dead_letters and self._view.replicas.leads(partition)):
                 return None
             if found[0].mirror_source:
@@ -177,7 +181,8 @@ class DeadLetters:
         if self._view.image.cluster_version < PARKINGS_NAMED:
             return
         while copied := routed(leader, REMOVE_STEP):
-            offsets, ticks = [parked.offset for parked in copied], [parked.parked_tick for parked in copied]
+            offsets = [parked.offset for parked in copied]
+            ticks = [parked.parked_tick for parked in copied]
             await leader.execute(Routed(leader.queue, offsets, remove=True, parked_ticks=ticks), self.limit_ms)
 
     async def _carry(self, topic: TopicRecord, group: QueueGroupRecord, letters: list[DeadLetter]) -> Sequence[bool]:
@@ -221,7 +226,8 @@ class DeadLetters:
         Runs are sent in order, and none overtakes one that may succeed on retry. Single-message copies are sent
         concurrently, except for messages with the same key in a group ordered by key.
         """
-        topics, safe = self._view.image.topics, set[int]()
+        topics = self._view.image.topics
+        safe = set[int]()
         limit = min((topics[name].settings.max_batch_bytes for name in names if name in topics), default=0)
         for in_order, together in groupby(copies.runs(letters, limit), lambda run: copies.shares(run[0])):
             for at_once in _steps(together, 1 if in_order else CALLS_MAX, by_key=group.settings.ordered_by_key):
@@ -264,7 +270,8 @@ def _steps(runs: Iterable[list[DeadLetter]], most: int, *, by_key: bool) -> Iter
         own = {letter.record.key for letter in run if letter.record.HasField("key")} if by_key else set()
         if len(step) == most or not keys.isdisjoint(own):
             yield step
-            step, keys = [], set()
+            step = []
+            keys = set()
         step.append(run)
         keys |= own
     if step:

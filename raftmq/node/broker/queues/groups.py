@@ -69,7 +69,8 @@ class QueueGroupMethods:
         return Target(CONTROLLER_GROUP, DECISION_LIMIT_MS)
 
     async def set_group(self, request: queue_pb2.SetGroupRequest, context: CallContext) -> queue_pb2.SetGroupResponse:
-        groups, settings = self._view.controller.queue_groups, settings_of(request.settings)
+        groups = self._view.controller.queue_groups
+        settings = settings_of(request.settings)
         if not request.settings.kind and (known := groups.known(request.topic, request.group)):
             settings = replace(settings, kind=known.settings.kind)  # clients of earlier releases do not know of kinds
         change = SetQueueGroup(request.topic, request.group, settings, request.expected_version)

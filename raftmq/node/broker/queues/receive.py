@@ -198,7 +198,8 @@ class ReceiveMethod:
             request.worker_priority,
             request.lease_grace or self._is_from_older_amqp_node(request, context),
         )
-        leader, limit_ms = await self._view.queues.group(partition.group, group), context.within(LIMIT_MS)
+        leader = await self._view.queues.group(partition.group, group)
+        limit_ms = context.within(LIMIT_MS)
         acks = None
         if request.acks:
             acks = SettleRequest(unpack_tokens(request.acks), SettleKind.ACK, min(limit_ms, asked.timeout_ms))
@@ -256,11 +257,15 @@ class ReceiveMethod:
         response = queue_pb2.ReceiveResponse(header=header, ready=received.ready, is_suspect=received.is_suspect)
         response.lease.FromMilliseconds(received.lease_ms)
         response.waited.FromMilliseconds(received.waited_ms)
-        add, secret, pack = response.messages.add, received.secret, partial(_TOKEN.pack, TOKEN_VERSION, partition)
+        add = response.messages.add
+        secret = received.secret
+        pack = partial(_TOKEN.pack, TOKEN_VERSION, partition)
         for lease, offset, record, attempt, failures, wall_ms, first_ms in received.deliveries:
             message = add()
             message.partition, message.offset, message.token = partition, offset, pack(lease, offset, secret)
-            message.attempt, message.failures, message.append_time_ms = attempt, failures, wall_ms
+            message.attempt = attempt
+            message.failures = failures
+            message.append_time_ms = wall_ms
             message.first_delivery_time_ms = first_ms
             message.record.CopyFrom(record)
         return response
@@ -321,7 +326,8 @@ class ReceiveMethod:
             return
         parts = [self._request_for(request, number, 0) for number in shares]
         for part in parts:
-            part.max_messages, part.max_bytes = shares[part.partition], size
+            part.max_messages = shares[part.partition]
+            part.max_bytes = size
         at_once = replace(context.narrowed(max(1, min(FILL_MS, context.remaining_ms // 2))), wait_for_leader=False)
         try:
             answers = await asyncio.gather(
@@ -349,7 +355,8 @@ class ReceiveMethod:
         """Decide how many messages to take from each other partition that this node leads, up to `room` in total.
         Partitions are visited in order after `first`, and each gives as many messages as it has ready.
         """
-        group, shares = self._view.controller.queue_groups.known(topic.name, name), dict[int, int]()
+        group = self._view.controller.queue_groups.known(topic.name, name)
+        shares = dict[int, int]()
         for partition in (*topic.partitions[first + 1 :], *topic.partitions[:first]):
             if group is not None and room > 0 and (ready := self._view.queues.ready(partition.group, group)):
                 shares[partition.partition] = min(room, ready)
@@ -360,7 +367,8 @@ class ReceiveMethod:
         self, request: queue_pb2.ReceiveRequest, partition: int, wait_ms: int, context: CallContext
     ) -> queue_pb2.ReceiveResponse:
         """Receive messages from one partition. If this is cancelled, they are released."""
-        dispatcher, asked = self._dispatcher, self._request_for(request, partition, wait_ms)
+        dispatcher = self._dispatcher
+        asked = self._request_for(request, partition, wait_ms)
         try:
             answer = await dispatcher.call(rpc_methods.RECEIVE, asked, context)
         except asyncio.CancelledError:

@@ -140,7 +140,9 @@ class _Move:
         self._held: set[bytes] = set()
 
     async def run(self, group_id: int) -> None:
-        request, call, context = self._request, self._dispatcher.call, self._context
+        request = self._request
+        call = self._dispatcher.call
+        context = self._context
         working = context.narrowed(min(WORK_MS, context.remaining_ms // 2))
         bounds = await call(rpc_methods.LIST_OFFSETS, broker_pb2.ListOffsetsRequest(topic=request.topic), context)
         ends = {part.partition: part.high_watermark for part in bounds.partitions}
@@ -204,7 +206,8 @@ class _Move:
 
     def _destination(self, message: queue_pb2.QueueMessage) -> tuple[str, int] | None:
         """Return the topic and partition to which a message returns, or None if its origin is not verified."""
-        record, appended_ms = message.record, message.append_time_ms
+        record = message.record
+        appended_ms = message.append_time_ms
         headers = {
             one.name: one.value.decode(errors="replace") for one in record.headers if one.name in _ORIGIN_HEADERS
         }
@@ -235,7 +238,8 @@ class _Move:
 
 def _partition(topic: TopicRecord, message: queue_pb2.QueueMessage, original: str = "") -> int:
     """Return the `original` partition if the topic has it, and otherwise choose one as a producer would."""
-    count, record = len(topic.partitions), message.record
+    count = len(topic.partitions)
+    record = message.record
     with suppress(ValueError):
         if 0 <= (partition := int(original)) < count:
             return partition

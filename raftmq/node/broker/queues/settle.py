@@ -120,7 +120,8 @@ class SettleMethods:
         partition = self._view.partition(topic, partition_of(request.tokens[0], 0), "tokens[0]").group
         record = self._groups.group(request.topic, request.group)
         tokens = unpack_tokens(request.tokens)
-        group, timeout_ms = await self._view.queues.group(partition, record), context.within(LIMIT_MS)
+        group = await self._view.queues.group(partition, record)
+        timeout_ms = context.within(LIMIT_MS)
         left_ms: int | None = None
         if isinstance(request, queue_pb2.ExtendRequest):
             lease_ms = lease_ms_of(request, record.settings.lease_ms)
@@ -151,7 +152,8 @@ class SettleMethods:
         context: CallContext,
     ) -> list[Status]:
         """Acknowledge messages within a transaction, first adding the partition to that transaction if needed."""
-        local_partitions, producer_id = self._view.local_partitions, ProducerId(transaction.producer_id)
+        local_partitions = self._view.local_partitions
+        producer_id = ProducerId(transaction.producer_id)
         epoch = transaction.producer_epoch
         reserve = ReserveRequest(tokens, producer_id, epoch, context.within(LIMIT_MS))
         if local_partitions.in_transaction(partition, producer_id, epoch):

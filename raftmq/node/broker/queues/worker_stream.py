@@ -132,7 +132,8 @@ class _Worker:
         await self.settled()
 
     async def _publish(self, request: queue_pb2.WorkRequest) -> None:
-        size, taken = request.ByteSize(), sum(self._published.values())
+        size = request.ByteSize()
+        taken = sum(self._published.values())
         if self._published and (len(self._published) >= PUBLISHED_MAX or taken + size > PUBLISHED_BYTES_MAX):
             detail = f"{len(self._published)} publishes of this stream are in flight, with {taken} bytes"
             result = queue_pb2.VerdictResult(correlation_id=request.correlation_id)
@@ -176,7 +177,8 @@ class _Worker:
         """Receive messages for as long as the client has credit."""
         await continue_as(WorkClass.NEW)
         while await self._credit.positive():
-            request, context = self._request(POLL_MS), CallContext.starting(CALL_MAX_MS, self._stream.caller)
+            request = self._request(POLL_MS)
+            context = CallContext.starting(CALL_MAX_MS, self._stream.caller)
             try:
                 with _errors_in_subscription():
                     answer = await self._dispatcher.call(rpc_methods.RECEIVE, request, context)

@@ -84,7 +84,8 @@ class AclDryRun:
 
         Operations that current rules allow are omitted, as are those that they explicitly deny.
         """
-        since, rules = self._clock() - USERS_KEPT_S, self._rules()
+        since = self._clock() - USERS_KEPT_S
+        rules = self._rules()
         found: dict[tuple[str, Resource, str], int] = {}
         for (user, resource, name, bit), at in self._missing.items():
             if at < since or (resource is Resource.TOPIC and is_own(name)):

@@ -240,7 +240,8 @@ def _denial(caller: Caller, need: Need, field: str, name: str, *, is_known: bool
 
     `is_known` means that the caller is allowed to know whether it exists, or once was.
     """
-    resource, shown = need.resource.name.lower(), name[:NAME_SHOWN]
+    resource = need.resource.name.lower()
+    shown = name[:NAME_SHOWN]
     if need.missing is not None and not is_known:
         return need.missing(f"there is no {resource} {shown!r} that {caller} may see", field=field)
     operation = (need.operation.name or "").lower()

@@ -19,7 +19,9 @@ def may_bind(request: Any, caller: Caller, image: MetadataImage) -> bool:
     """
     if isinstance(request, BindRequest) and request.HasField("replaced"):
         return False
-    rules, user, binding = image.rules, caller.name, request.binding
+    rules = image.rules
+    user = caller.name
+    binding = request.binding
     ends = (
         (request.exchange, Operation.READ, Resource.EXCHANGE, Operation.ALTER),
         (binding.topic, Operation.WRITE, Resource.TOPIC, Operation.WRITE),

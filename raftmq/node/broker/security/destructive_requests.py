@@ -49,7 +49,8 @@ def creates_what_stays(request: Any, _caller: Caller, _image: MetadataImage) -> 
 
 def _keeps_as_much(present: TopicSettings, wanted: TopicSettings) -> bool:
     """Return whether `wanted` retains at least as much as `present`, by age, size and compaction."""
-    after, before = _limits(wanted), _limits(present)
+    after = _limits(wanted)
+    before = _limits(present)
     return all(limit >= former for limit, former in zip(after, before, strict=True))
 
 

@@ -58,8 +58,10 @@ class Identification:
 
     async def client(self, context: Context) -> Client:
         """Identify the client. Raises Unauthenticated for a bad credential, or InvalidArgument for a bad client id."""
-        metadata, peer = context.invocation_metadata() or (), origin(context.peer())
-        quota, address = client_of(metadata, peer), address_of(peer)
+        metadata = context.invocation_metadata() or ()
+        peer = origin(context.peer())
+        quota = client_of(metadata, peer)
+        address = address_of(peer)
         client_address.set(address)
         current_listener.set(self._profile)
         authorization = next((str(value) for name, value in metadata if name == "authorization"), "")

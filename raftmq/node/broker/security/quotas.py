@@ -156,7 +156,9 @@ class Quotas:
         quota = self._quota_of(client)
         if quota is None or method.free:
             return "", 0.0
-        now, share, buckets = self._now(), self._share(), self._buckets_of(client, quota)
+        now = self._now()
+        share = self._share()
+        buckets = self._buckets_of(client, quota)
         worst = ("", 0.0)
         for name in names:
             rate = getattr(quota, name) * share

@@ -18,7 +18,8 @@ PARTITIONS_SHOWN = 8
 
 async def reset_offsets(planning: PlanContext, request: groups_pb2.ResetOffsetsRequest) -> Draft:
     request.dry_run = False
-    tried, to = deepcopy(request), request.WhichOneof("to")
+    tried = deepcopy(request)
+    to = request.WhichOneof("to")
     tried.dry_run = True
 
     async def moves(planning: PlanContext) -> Sequence[groups_pb2.ResetOffset]:

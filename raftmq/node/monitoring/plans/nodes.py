@@ -72,7 +72,8 @@ async def _operation(
         return moved((await planning.validate(method, deepcopy(request))).operation.plan)
 
     plan = (await planning.validate(method, request)).operation.plan
-    size, time_ms = sum(move.bytes for move in plan.moves), plan.duration.ToMilliseconds()
+    size = sum(move.bytes for move in plan.moves)
+    time_ms = plan.duration.ToMilliseconds()
     cost = f"{size / 1e6:,.1f} MB, in about {duration(max(1000, time_ms))}"
     verb = "moved" if any(move.from_node_id and move.to_node_id for move in plan.moves) else "added or removed"
     lines = [f"{count(len(plan.moves), 'replica')} will be {verb}: {cost}."]

@@ -69,16 +69,15 @@ async def alter_queue_group(planning: PlanContext, change: plans_pb2.QueueGroupC
     request.settings.CopyFrom(settings_to_proto(after))
     request.expected_version = group.version
     await planning.validate(rpc_methods.SET_GROUP, request)
-    summary, outcome = (
-        f"Queue group {group.name} will be changed without interrupting its consumers.",
-        "Saved the settings.",
-    )
+    summary = f"Queue group {group.name} will be changed without interrupting its consumers."
+    outcome = "Saved the settings."
     label = _label(planning, change.topic, group.name)
     if values == {"paused": True}:
         summary = f"Delivery to {label} will pause. Consumers can still settle the messages that they hold."
         outcome = f"Paused {label}."
     elif values == {"paused": False}:
-        summary, outcome = f"Delivery to {label} will resume.", f"Resumed {label}."
+        summary = f"Delivery to {label} will resume."
+        outcome = f"Resumed {label}."
     losses = _losses(group.own_settings, after)
     return Draft(
         summary,
@@ -234,13 +233,15 @@ async def drop(planning: PlanContext, change: plans_pb2.LettersChange) -> Draft:
 
 async def move_back(planning: PlanContext, request: queue_pb2.MoveBackRequest) -> Draft:
     await planning.authorize(rpc_methods.MOVE_BACK, request)
-    group, image = _group(planning, request.topic, request.group), planning.view.image
+    group = _group(planning, request.topic, request.group)
+    image = planning.view.image
     origins = origins_of(image, request.topic)
     warning = check_duplicates(image, origins, planning.sees, allow=request.allow_duplicates)
     request.allow_duplicates = bool(warning)  # a plan accepts duplicates only if it has warned of them
     by_name = {one.topic.name: one.topic for one in origins}
     topics = [topic for name, topic in by_name.items() if planning.sees(Resource.TOPIC, name)]
-    waiting, limit = await _waiting(planning, request.topic, request.group), request.max_messages
+    waiting = await _waiting(planning, request.topic, request.group)
+    limit = request.max_messages
     if not waiting:
         raise PreconditionFailed("the dead-letter queue has no messages to move", field="topic")
     request.max_messages = min(waiting, limit or waiting, 2**32 - 1)

@@ -51,7 +51,8 @@ async def alter_topic(planning: PlanContext, change: plans_pb2.TopicChange) -> D
     before = TopicSettings(**TOPIC_SETTINGS.given(topic, strict=False))  # type: ignore[arg-type]
     request.expected_version = topic.version
     await planning.validate(rpc_methods.ALTER_TOPIC, request)
-    losses, lines = list(_losses(before, replace(before, **values))), setting_lines(TOPIC_SETTINGS, values, before)
+    losses = list(_losses(before, replace(before, **values)))
+    lines = setting_lines(TOPIC_SETTINGS, values, before)
     if change.partitions > len(topic.partitions):
         lines.append(
             f"partitions: {len(topic.partitions)} → {change.partitions}. Records stay where they are; a key's new "
@@ -73,7 +74,8 @@ async def alter_topic(planning: PlanContext, change: plans_pb2.TopicChange) -> D
 
 def _losses(before: TopicSettings, after: TopicSettings) -> Iterator[str]:
     def is_narrower(name: str) -> bool:
-        was, now = getattr(before, name) * before.deletes, getattr(after, name) * after.deletes
+        was = getattr(before, name) * before.deletes
+        now = getattr(after, name) * after.deletes
         return bool(now) and (not was or now < was)
 
     if is_narrower("retention_ms") or is_narrower("retention_bytes"):

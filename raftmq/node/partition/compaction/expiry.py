@@ -50,7 +50,8 @@ class Expiry:
     async def expire(self, group_id: GroupId) -> bool:
         """Propose to advance the log start offset past the expired records of a partition's compacted segment, if there
         are any. Return whether a proposal was made."""
-        replica, retention = self._replicas.group(group_id), self._maintenance.retention(group_id)
+        replica = self._replicas.group(group_id)
+        retention = self._maintenance.retention(group_id)
         segment = None if replica is None else replica.compaction_state.segment
         if replica is None or not retention or segment is None or not segment.records or not replica.can_serve():
             return False

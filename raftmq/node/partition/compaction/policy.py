@@ -130,7 +130,8 @@ class Compactor:
         to. Return whether it was proposed. `stamp` holds the current time on the log's monotonic clock and on the wall
         clock.
         """
-        machine, wanted = replica.machine, self.settings.get(replica.id)
+        machine = replica.machine
+        wanted = self.settings.get(replica.id)
         if wanted is None or replica.id in self._proposed or not isinstance(machine, PartitionMachine):
             return False
         if replica.compaction_state.is_due(replica):
@@ -160,7 +161,8 @@ class Compactor:
         needed_from: LogIndex,
         held_bytes_max: int,
     ) -> CompactCommand | None:
-        target, segment = machine.compaction_target, replica.compaction_state.segment
+        target = machine.compaction_target
+        segment = replica.compaction_state.segment
         before, index = (Offset(0), LogIndex(1)) if target is None else (target.before, target.index)
         planned = plan_compaction(
             replica.extents,
@@ -188,7 +190,8 @@ class Compactor:
         """Return the highest offset up to which the log can be compacted. In-flight and delayed messages of work queues
         (queue groups) are first copied to separate storage, because they would hold back compaction.
         """
-        most, queues = machine.compactable_before(), machine.queues
+        most = machine.compactable_before()
+        queues = machine.queues
         if queues and most < (idle := min(machine.last_stable_offset, queues.done_below())):
             self._hold(group_id, idle)
         return most

@@ -161,7 +161,10 @@ class _SliceBuilder:
         found = list(moving.newest.items())
         keys = [hash_of_key(key) for key, _ in found]
         olds = self._store.held_values(self._order.generation, [KEY + key for key in keys])
-        put, log_start, size, digests = self._rows.append, self._order.segment.log_start, 0, 0
+        put = self._rows.append
+        log_start = self._order.segment.log_start
+        size = 0
+        digests = 0
         for number, (key, (_, place), old) in enumerate(zip(keys, found, olds, strict=True)):
             if place.offset < log_start:
                 continue  # the record that it replaced was older, and is already gone
@@ -429,7 +432,9 @@ def _in_segment(store: Store, generation: Generation, wall_ms: int) -> Offset | 
     segment = read_segment(store, generation)
     if segment is None:
         return None
-    low, high, found = segment.log_start, segment.before, None
+    low = segment.log_start
+    high = segment.before
+    found = None
     while low < high:
         middle = Offset((low + high) // 2)
         first = next(store.held(generation, record_key(middle), record_key(high)), None)
@@ -444,7 +449,8 @@ def _in_segment(store: Store, generation: Generation, wall_ms: int) -> Offset | 
                 f"a replica's compacted log is corrupt (storage generation {generation}): {error}"
             ) from error
         if is_late:
-            high, found = middle, offset
+            high = middle
+            found = offset
         else:
             low = Offset(offset + 1)
     return found

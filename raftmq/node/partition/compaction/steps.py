@@ -31,7 +31,9 @@ def _plan_step(replica: Replica, machine: PartitionMachine) -> CompactionStep | 
     Then entries are moved into the compacted segment. Tombstones are removed last, so that each of them has been in
     the segment.
     """
-    first, target, segment = replica.row.raft_start, machine.compaction_target, replica.compaction_state.segment
+    first = replica.row.raft_start
+    target = machine.compaction_target
+    segment = replica.compaction_state.segment
     if segment is None:
         segment = SegmentRow(before=replica.row.anchor.offset, log_start=machine.log_start_offset)
     if segment.log_start < machine.log_start_offset:
@@ -51,11 +53,14 @@ def _plan_move(replica: Replica, machine: PartitionMachine, segment: SegmentRow,
     """Plan a compaction step that moves the log entries before `end` into the compacted segment. The step is
     limited to about ``SLICE_BYTES``, because it lists its aborted transactions and a long log may have many."""
     assert machine.compaction_target is not None
-    first, size, until = replica.row.raft_start, 0, machine.compaction_target.before
+    first = replica.row.raft_start
+    size = 0
+    until = machine.compaction_target.before
     for extent in replica.extents:
         size += extent.size
         if extent.last_index >= first and size >= SLICE_BYTES:
-            end, until = LogIndex(min(end, extent.last_index + 1)), min(until, extent.next_offset)
+            end = LogIndex(min(end, extent.last_index + 1))
+            until = min(until, extent.next_offset)
             break
     aborted = tuple(machine.transactions.aborted_in(segment.before, until))
     return CompactionStep(replica.generation, segment, first, end, machine.compaction_target.before, aborted)

@@ -73,9 +73,12 @@ class BatchAccumulator:
 
     def drain(self) -> list[PendingAppend]:
         """Remove and return all accumulated produce requests."""
-        appends, self._appends = self._appends, []
+        appends = self._appends
+        self._appends = []
         self._count = self._bytes = 0
-        self.is_urgent, self.deadline, self.look_at = False, None, None
+        self.is_urgent = False
+        self.deadline = None
+        self.look_at = None
         return appends
 
     @property

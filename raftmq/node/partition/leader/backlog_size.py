@@ -78,7 +78,8 @@ def start_that_fits(
     The backlog includes the `in_flight` bytes and the incoming batch, and `end` is the offset after that batch. The
     result may lie within a batch, so the last records of an oversized batch are kept.
     """
-    records, most = limit.max_records - limit.max_records // SPARE, limit.max_bytes - limit.max_bytes // SPARE
+    records = limit.max_records - limit.max_records // SPARE
+    most = limit.max_bytes - limit.max_bytes // SPARE
     if extents.hidden.visible(low, end) < end - low:  # the arithmetic below assumes that every offset is a record
         wanted = replace(limit, max_records=records, max_bytes=most)
 

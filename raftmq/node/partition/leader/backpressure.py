@@ -87,9 +87,11 @@ class Backpressure:
         known = positions.queues(group_id) if limits.queue_groups else None
         limited = apply_shared_limits(limits.queue_groups, partial(_is_idle_behind, known)) if known else ()
         groups = rooms(known, limited, request.settled) if known else ()
-        low, kept_from = positions.lowest_unconsumed(group_id), positions.kept_from(group_id, now)
+        low = positions.lowest_unconsumed(group_id)
+        kept_from = positions.kept_from(group_id, now)
         settled = sum(len(op.offsets) for op in request.settled)
-        is_known, behind = positions.is_known(group_id, now), partial(self.behind, group_id)
+        is_known = positions.is_known(group_id, now)
+        behind = partial(self.behind, group_id)
         return DepthContext(limits.depth, low, self.overflows, kept_from, is_known, groups, settled, behind)
 
     def behind(self, group_id: GroupId) -> NamedGroup | None:
@@ -135,7 +137,8 @@ class Backpressure:
             self.full.pop((group, queue), None)
 
     def _full(self, group: GroupId, overflow: Overflow, what: str, records: int, queue: str) -> None:
-        now, key = self._clock.tick(), (group, queue)
+        now = self._clock.tick()
+        key = (group, queue)
         self.full[key] = Full(now, overflow, what)
         if key not in self._logged_at or now - self._logged_at[key] >= LOG_EVERY_MS:
             self._logged_at[key] = now

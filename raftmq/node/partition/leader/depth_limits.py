@@ -182,7 +182,8 @@ class DepthLimiter:
         elif not room.is_known:
             raise self._full(batch, room, full)
         elif limit.overflow is Overflow.DROP_OLDEST:
-            after, in_flight = Offset(end + batch.count), self._in_flight_bytes + size
+            after = Offset(end + batch.count)
+            in_flight = self._in_flight_bytes + size
             start = min(end, start_that_fits(limit, extents, low, after, in_flight, wall_ms))
             if room.kept_from is not None and start > max(room.kept_from, log_start):
                 raise self._full(batch, room, full)  # the oldest records may not be dropped
@@ -327,7 +328,8 @@ class QueueGroupDepth:
         """Return the offset below which all records that are not in flight should be dropped to meet the backlog limit,
         or None if none should be.
         """
-        limit, depth = _drop_oldest_limit(self.limit), self.depth(extents, end, 0, wall_ms)
+        limit = _drop_oldest_limit(self.limit)
+        depth = self.depth(extents, end, 0, wall_ms)
         if depth.beyond(limit) is None:
             return None
         by_age = replace(limit, max_records=0, max_bytes=0)
@@ -386,7 +388,8 @@ def rooms(
             limit = replace(limit, max_records=0, max_bytes=0)
         if limit and state is not None and limit.holds_back is not drops:
             acked = sum(len(settle.offsets) for settle in settles if settle.group == queue)
-            leased, values_only = group.settings.depth_counts_leased, bool(group.settings.max_value_bytes)
+            leased = group.settings.depth_counts_leased
+            values_only = bool(group.settings.max_value_bytes)
             found.append(QueueGroupDepth(queue, group.name, limit, state, acked, leased, values_only))
     return found
 
@@ -470,7 +473,8 @@ class ConsumedPositions:
         """
         starts: dict[GroupId, tuple[Term, Offset]] = {}
         for group in groups:
-            found, done_below = self._find(group), self.done_below(group, now)
+            found = self._find(group)
+            done_below = self.done_below(group, now)
             # A candidate's announcement would count for the term that it may win, but new groups only query leaders.
             if found is not None and found.is_leader and done_below is not None:
                 start = found.node.term, done_below
@@ -485,7 +489,9 @@ class ConsumedPositions:
         The positions of a partition that is not listed are unknown. `starts` are the start offsets for new groups that
         ``announce`` had set at the time of the poll.
         """
-        self._consumers, self._as_of, self._agreed = consumers, as_of, starts
+        self._consumers = consumers
+        self._as_of = as_of
+        self._agreed = starts
 
     def is_known(self, group: GroupId, now: Tick) -> bool:
         """Whether the positions of the partition's consumer groups have been received and are still recent, so that
@@ -512,7 +518,8 @@ class ConsumedPositions:
         """Return the name of the consumer group, or the id of the work queue (queue group), that is furthest behind in
         a partition, or None if there is none.
         """
-        queues, consumers = self.queues(group), self._of(group)
+        queues = self.queues(group)
+        consumers = self._of(group)
         of_queues = (
             []
             if queues is None

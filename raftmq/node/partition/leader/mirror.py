@@ -98,7 +98,9 @@ class MirrorLeader:
     def demotion_proposed(self, epoch: int) -> None:
         """Record that the last entry of the log is a demotion. Earlier reports are about another source."""
         self._proposed = self._state.demoted(epoch, self._replica.end_offset)
-        self._report, self.failed_groups, self.comparison = None, 0, None
+        self._report = None
+        self.failed_groups = 0
+        self.comparison = None
 
     @property
     def is_demoted(self) -> bool:
@@ -130,7 +132,9 @@ class MirrorLeader:
         leader, or else to the last mirrored batch.
         """
         state = self.applied
-        source_end, age_ms = state.source_end_offset, max(0, wall_ms - state.wall_ms) if state.wall_ms else None
+        source_end = state.source_end_offset
+        age_ms = max(0, wall_ms - state.wall_ms) if state.wall_ms else None
         if self._report is not None:
-            source_end, age_ms = max(source_end, self._report[0]), now - self._report[1]
+            source_end = max(source_end, self._report[0])
+            age_ms = now - self._report[1]
         return MirrorLag(state.end_offset, max(source_end, state.end_offset), age_ms)

@@ -287,10 +287,8 @@ class PartitionLeader(Leadership):
         The originals of the duplicates may be uncommitted, but they come earlier in the log. So the request waits for
         one entry: its own or that of the newest original.
         """
-        originals, offset = (
-            self._overlay.originals(batch.record_ids, stamp.log_tick, batch.former_ids),
-            self.group.end_offset,
-        )
+        originals = self._overlay.originals(batch.record_ids, stamp.log_tick, batch.former_ids)
+        offset = self.group.end_offset
         places = _places(batch.record_ids, originals, offset, stamp.wall_ms)
         if positions := [position for position, place in enumerate(places) if not place.is_duplicate]:
             new = only(batch, positions)
@@ -302,8 +300,11 @@ class PartitionLeader(Leadership):
         else:
             newest = max(filter(None, originals), key=lambda original: original.number)
             pending = self._pending_ack(append, newest.log_index, newest.base_offset, now, newest.wall_ms)
-            pending.term, pending.duplicate, pending.queue_ms = newest.term, True, 0
-        pending.count, pending.places = len(positions), places
+            pending.term = newest.term
+            pending.duplicate = True
+            pending.queue_ms = 0
+        pending.count = len(positions)
+        pending.places = places
         self._await_ack(pending, now)
 
     def _propose_batch(self, batch: CheckedBatch, room: DepthContext | None, draft: Proposal) -> LogIndex:
@@ -322,7 +323,9 @@ class PartitionLeader(Leadership):
         """Enforce the backlog limits for `batch`: propose to remove old records until it fits, or raise the error that
         rejects it. `draft` is the batch's Raft proposal. No records are removed for a batch that could not be appended
         afterwards."""
-        replica, stamp, machine = self.group, draft.stamp, self._machine
+        replica = self.group
+        stamp = draft.stamp
+        machine = self._machine
         assert stamp is not None
         self._expect_room(draft)
         if len(machine.transactions):
@@ -412,12 +415,14 @@ class PartitionLeader(Leadership):
         Retries add nothing. Records without an id or a new producer add only to the state of queue groups, and not even
         that if they come with acknowledgements, which workers must be able to send.
         """
-        machine, batch = self._machine, request.records
+        machine = self._machine
+        batch = request.records
         if isinstance(batch, PlainRecords):
             return machine.queues.memory_bytes
         if self.is_duplicate(batch, now, wall_ms):
             return 0
-        producer_id, log_tick = batch.producer_id or batch.transaction, self.group.stamp(now, wall_ms).log_tick
+        producer_id = batch.producer_id or batch.transaction
+        log_tick = self.group.stamp(now, wall_ms).log_tick
         is_new_producer = producer_id and self._overlay.producer(producer_id, log_tick) is None
         if is_new_producer or batch.message_id or batch.record_ids:
             return machine.memory_bytes
@@ -433,7 +438,8 @@ class PartitionLeader(Leadership):
         self.flush(now, wall_ms)
         self.enlistments.void(end.producer_id)
         log_tick, stamped_ms = stamp = self.group.stamp(now, wall_ms)
-        known, is_demoted = self._overlay.producer(end.producer_id, log_tick), self.mirror.is_demoted
+        known = self._overlay.producer(end.producer_id, log_tick)
+        is_demoted = self.mirror.is_demoted
         if not needs_marker(known, end.epoch, is_new_epoch=end.is_new_epoch, number=end.number, is_demoted=is_demoted):
             return False
         marker = transaction_end(
@@ -474,7 +480,9 @@ class PartitionLeader(Leadership):
         original = duplicate.original
         offset, wall_ms = (None, WallMs(0)) if duplicate.is_forgotten else (original.base_offset, original.wall_ms)
         pending = self._pending_ack(append, original.log_index, offset, now, wall_ms)
-        pending.term, pending.duplicate, pending.queue_ms = original.term, True, 0
+        pending.term = original.term
+        pending.duplicate = True
+        pending.queue_ms = 0
         self._await_ack(pending, now)
 
     def _pending_ack(
@@ -578,7 +586,8 @@ class PartitionLeader(Leadership):
         """Raise an error unless this leader can accept the request. The check is skipped if a request with the same
         acks and minimum in-sync replicas passed it less than `ticks` milliseconds ago.
         """
-        acks, min_in_sync = append.request.acks, append.request.limits.min_in_sync
+        acks = append.request.acks
+        min_in_sync = append.request.limits.min_in_sync
         last = self._last_admission
         if last is None or now - last.at >= ticks or last.acks != acks or last.min_in_sync != min_in_sync:
             self._admit(acks, min_in_sync, now)
@@ -626,9 +635,12 @@ class PartitionLeader(Leadership):
             matches = self._node.voter_matches()
             replicas = tuple([voter.node for voter, match in matches.items() if match >= pending.index])
             persisted_at = max(pending.proposed_at, self.pending_acks.persisted_at(pending.index, now))
-            sync_ms, replication_ms = persisted_at - pending.proposed_at, now - persisted_at
+            sync_ms = persisted_at - pending.proposed_at
+            replication_ms = now - persisted_at
         else:
-            replicas, sync_ms, replication_ms = beside.replicas, beside.sync_ms, beside.replication_ms
+            replicas = beside.replicas
+            sync_ms = beside.sync_ms
+            replication_ms = beside.replication_ms
         index = LogIndex(0) if pending.base_offset is None else pending.index
         return Ack(
             pending.base_offset, pending.count, pending.term, index, pending.wall_ms, replicas, pending.duplicate,
@@ -645,7 +657,8 @@ class PartitionLeader(Leadership):
         """Return when a waiting produce request next times out or the accumulated requests are checked again, whichever
         is earlier.
         """
-        due, accumulator = self.pending_acks.deadline(), self.accumulator
+        due = self.pending_acks.deadline()
+        accumulator = self.accumulator
         return due if accumulator.deadline is None else earlier(due, earlier(accumulator.deadline, accumulator.look_at))
 
     def is_settled(self) -> bool:

@@ -177,7 +177,9 @@ class AdaptiveTimeout:
         heartbeats = self._heartbeats
         own = self._own.expected
         heartbeats.lateness, heartbeats.loop_delay = own, self._any.expected
-        known, self._answers, self._of = self._answers, {}, {}
+        known = self._answers
+        self._answers = {}
+        self._of = {}
         timeouts, delays = [], []  # of the nodes that are still heard
         for node in heartbeats.nodes:
             answers = self._answers[node] = known.get(node) or HeartbeatAcks(self._new_lag())
@@ -190,7 +192,8 @@ class AdaptiveTimeout:
             slowest = min(len(timeouts), (len(self._of) + 1) // 2) - 1  # this node and the fastest half are a majority
             self._majority, others = sorted(timeouts)[slowest], sorted(delays)[slowest]
         else:
-            self._majority, others = self._timeout(own), 0
+            self._majority = self._timeout(own)
+            others = 0
         self._quorum = max(self._majority, self._timeout(BURST * max(others, self._sustained.expected)))
         self.shortest = min([self._majority, *self._of.values()])
 
@@ -206,7 +209,8 @@ class AdaptiveTimeout:
     def asked(self, node: NodeId, sequence: int, now: Tick) -> None:
         """Record that a heartbeat is being sent to `node`."""
         if (answers := self._answers.get(node)) is not None:
-            answers.newest, answers.asked_at = sequence, now
+            answers.newest = sequence
+            answers.asked_at = now
             if answers.timed is None:
                 answers.timed = sequence, now
 
@@ -235,7 +239,8 @@ class AdaptiveTimeout:
     def connected(self, node: NodeId) -> None:
         """Record a new stream to `node`. Earlier heartbeats may have been lost."""
         if (answers := self._answers.get(node)) is not None:
-            answers.last, answers.timed = answers.newest, None
+            answers.last = answers.newest
+            answers.timed = None
 
     # -- election timeouts -------------------------------------------------------------------------------------------
 

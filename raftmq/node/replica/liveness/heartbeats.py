@@ -228,7 +228,8 @@ class NodeHeartbeats:
             return False
         content = ack.led_version, ack.disputed
         if peer.acked_last != content or beat.led_version != ack.led_version:
-            peer.acked_last, peer.unacked = content, 0
+            peer.acked_last = content
+            peer.unacked = 0
             return False
         peer.unacked = beat.sequence
         return True
@@ -239,7 +240,8 @@ class NodeHeartbeats:
         if not peer.unacked:
             return None
         ack = NodeHeartbeatAck(peer.unacked, peer.held_version, dict(sorted(peer.disputed.items())))
-        peer.acked_last, peer.unacked = (ack.led_version, ack.disputed), 0
+        peer.acked_last = (ack.led_version, ack.disputed)
+        peer.unacked = 0
         return ack
 
     def on_ack(self, sender: PeerInfo, ack: NodeHeartbeatAck, now: Tick) -> list[tuple[GroupId, Term]]:
@@ -254,7 +256,9 @@ class NodeHeartbeats:
             self._shaken(sender.node, None)
         elif disputed := disputes.keys() - peer.disputes.keys():
             self._shaken(sender.node, disputed)
-        peer.acked, peer.acked_version, peer.disputes = now, ack.led_version, disputes
+        peer.acked = now
+        peer.acked_version = ack.led_version
+        peer.disputes = disputes
         peer.takes_changes = ack.takes_changes
         peer.led.acknowledged(ack.led_version)
         return [(group, term) for group, term in sorted(peer.disputes.items()) if term > peer.led.terms[group]]
@@ -272,9 +276,13 @@ class NodeHeartbeats:
                 return SenderStatus.OUTDATED
             status = SenderStatus.RESTARTED
             self._shaken(sender.node, None)
-            peer.boot, peer.store = sender.boot, sender.store
-            peer.held, peer.held_version, peer.disputed = {}, 0, {}
-            peer.acked_last, peer.unacked = None, 0
+            peer.boot = sender.boot
+            peer.store = sender.store
+            peer.held = {}
+            peer.held_version = 0
+            peer.disputed = {}
+            peer.acked_last = None
+            peer.unacked = 0
             peer.acked_version = 0
         peer.heard = now
         if sender.node in self._dead:
@@ -316,7 +324,9 @@ class NodeHeartbeats:
         peer = self._peers.get(sender.node)
         if peer is None:
             return NodeHeartbeatAck(beat.sequence, 0, {}), []
-        peer.disk, peer.is_leaving, peer.lateness = beat.disk, beat.is_leaving, beat.lateness_ms
+        peer.disk = beat.disk
+        peer.is_leaving = beat.is_leaving
+        peer.lateness = beat.lateness_ms
         peer.downgrade_window_ms = beat.downgrade_window_ms
         peer.is_backlogged = beat.is_backlogged
         peer.waiting_ms = beat.waiting_ms

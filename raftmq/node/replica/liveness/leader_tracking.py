@@ -298,7 +298,8 @@ class LeaderTable:
 
     def take_notices(self) -> Frame:
         """Return and clear the leader announcements that are due to be sent to every other node."""
-        untold, self.untold = self.untold, {}
+        untold = self.untold
+        self.untold = {}
         return Frame(notices=tuple(untold[group_id] for group_id in sorted(untold)))
 
     def mine(self) -> Frame | None:
@@ -506,7 +507,8 @@ class ElectionLimiter:
 
     def _clear(self, now: Tick) -> None:
         """Stop counting elections that have finished or timed out toward the limit on concurrent elections."""
-        timeout, late = self._timeout(), False
+        timeout = self._timeout()
+        late = False
         for group_id, (furthest, since) in list(self._standing.items()):
             round_trip = _round_trip(self._hosted[group_id])
             if round_trip is None:

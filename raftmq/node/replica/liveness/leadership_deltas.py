@@ -60,7 +60,8 @@ class LedGroups:
         self.version += 1
         self._changed_in[group] = self.version
         if len(self._changed_in) > len(self.terms) + _REMEMBERED:  # the peer is down while topics change
-            self._since, self._changed_in = self.version, {}
+            self._since = self.version
+            self._changed_in = {}
 
 
 def differences(

@@ -42,7 +42,8 @@ def replica_alerts(
     else:
         name = "the metadata"
     for file in replicas.damage.files_of(replica):
-        first, last = file.offsets.start, file.offsets.stop - 1
+        first = file.offsets.start
+        last = file.offsets.stop - 1
         records = f"the records {first} to {last}" if file.offsets else "some entries"
         if file.is_lost:
             which = f"{topic} {partition} --first {first} --last {last}"

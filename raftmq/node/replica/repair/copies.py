@@ -28,7 +28,8 @@ from raftmq.node.storage.segments.store import SegmentedStore
 
 FETCH_COPIES = PeerMethod("raftmq.repair/FetchCopies", repair_pb2.FetchCopiesRequest, repair_pb2.FetchCopiesResponse)
 
-PART_BYTES, PART_ENTRIES = 1024 * 1024, 2_048
+PART_BYTES = 1024 * 1024
+PART_ENTRIES = 2_048
 CALL_TIMEOUT_MS = 10_000
 SILENT_MS = 3_000
 """A node that has been silent for this long is not asked, so that readers do not wait for its timeout."""
@@ -79,8 +80,11 @@ class Copies:
         forward: Forward,
         remote: Callable[[], RemoteLog],
     ) -> None:
-        self._replicas, self._store, self._reader = replicas, store, reader
-        self._forward, self._remote = forward, remote
+        self._replicas = replicas
+        self._store = store
+        self._reader = reader
+        self._forward = forward
+        self._remote = remote
         self.peer_methods = FETCH_COPIES.handled_by(self._serve)
 
     async def complete(self, replica: Replica, remains: Remains, applied: LogIndex) -> Search:
@@ -122,7 +126,9 @@ class Copies:
         """Add what one copy of the log on `node` has. Return whether that node also has one that it set aside."""
         has_set_aside = False
         for run in remains.missing():
-            copies, index, committed = list[LogEntry](), run.start, 0
+            copies = list[LogEntry]()
+            index = run.start
+            committed = 0
             while index < run.stop:
                 request = repair_pb2.FetchCopiesRequest(
                     group=replica.id, first_index=index, next_index=run.stop, set_aside=set_aside
@@ -130,7 +136,8 @@ class Copies:
                 response = await FETCH_COPIES.call(partial(self._forward, node), request, CALL_TIMEOUT_MS)
                 copies += [decode(each.row, each.payload) for each in response.entries]
                 committed = response.commit_index if index == run.start else min(committed, response.commit_index)
-                index, has_set_aside = max(index + 1, response.next_index), response.has_set_aside
+                index = max(index + 1, response.next_index)
+                has_set_aside = response.has_set_aside
                 search.removed_before = max(search.removed_before, response.start_index)
                 search.terms.update(response.terms)
                 search.log_start = max(search.log_start, response.log_start_offset)
@@ -145,7 +152,8 @@ class Copies:
         if (manifest := replica.manifest) is None:
             return
         for run in remains.missing():
-            copies, index = list[LogEntry](), run.start
+            copies = list[LogEntry]()
+            index = run.start
             while (segments := list(islice(manifest.from_index(LogIndex(index)), 1))) and (
                 index := max(index, segments[0].first_index)
             ) < run.stop:
@@ -161,10 +169,13 @@ class Copies:
         response = repair_pb2.FetchCopiesResponse(next_index=request.next_index)
         if (replica := self._replicas.group(GroupId(request.group))) is None:
             return response
-        row, first, end = replica.row, request.first_index, request.next_index
+        row = replica.row
+        first = request.first_index
+        end = request.next_index
         generation, stored_until = (row.damaged, 0) if request.set_aside else (row.generation, _committed(replica))
         if not request.set_aside:
-            response.commit_index, response.start_index = stored_until, row.raft_start
+            response.commit_index = stored_until
+            response.start_index = row.raft_start
             response.has_set_aside = row.damaged is not None
             response.log_start_offset = max(row.log_start_offset, replica.machine.log_start_offset)
             first = max(first, row.raft_start)
@@ -208,7 +219,8 @@ class Copies:
 
 
 def _intact(remains: Remains, wanted: range) -> tuple[list[LogEntry], int]:
-    entries, room = list[LogEntry](), PART_BYTES
+    entries = list[LogEntry]()
+    room = PART_BYTES
     for entry in filter(None, map(remains.entries.get, wanted)):
         if (room := room - entry.size) < 0 and entries:
             return entries, entry.index

@@ -95,7 +95,8 @@ class DamageLog:
             try:
                 for entry in store.scan_headers(generation, first):
                     yield entry
-                    first, last = LogIndex(entry.index + 1), entry
+                    first = LogIndex(entry.index + 1)
+                    last = entry
                 return
             except SegmentDamaged as damage:
                 if (file := self._files.get((generation, damage.number))) is None or not file.stand_ins:

@@ -69,8 +69,12 @@ class FileRepair:
         copies: Copies,
         cluster_version: Callable[[], int],
     ) -> None:
-        self._replicas, self._damage, self._reader, self._copies = replicas, replicas.damage, reader, copies
-        self._rewriter, self._cluster_version = Rewriter(store), cluster_version
+        self._replicas = replicas
+        self._damage = replicas.damage
+        self._reader = reader
+        self._copies = copies
+        self._rewriter = Rewriter(store)
+        self._cluster_version = cluster_version
         self._turn = asyncio.Lock()
         self.repaired_files = self.fetched_bytes = 0
 
@@ -92,7 +96,8 @@ class FileRepair:
                 return 0
 
     async def _attempt(self, file: DamagedFile, give_up: range, offered: Sequence[LogEntry]) -> int:
-        replica, remains = self._damage.holder(file), None
+        replica = self._damage.holder(file)
+        remains = None
         if replica is not None:
             remains = await self._on_thread(file, partial(self._rewriter.examine, file.generation, file.number))
         if replica is None or remains is None or remains.is_intact:

@@ -30,7 +30,8 @@ class RepairingReader:
     """
 
     def __init__(self, replicas: ReplicaManager, reader: LogReader) -> None:
-        self._replicas, self._reader = replicas, reader
+        self._replicas = replicas
+        self._reader = reader
 
     async def read_entries(
         self, generation: Generation, first: LogIndex, last: LogIndex, max_bytes: int
@@ -75,7 +76,8 @@ class RepairingReader:
 def _unreadable(file: DamagedFile) -> RaftmqError:
     if not file.is_lost:
         return NotReady(f"the records are damaged on this node: {file.obstacle or 'their repair is in progress'}")
-    first, end = file.offsets.start, file.offsets.stop
+    first = file.offsets.start
+    end = file.offsets.stop
     return DataLoss(
         f"every replica has lost the records from offset {first} to {end - 1}",
         metadata={"first_offset": str(first), "next_offset": str(end)},

@@ -62,8 +62,10 @@ class Repairer:
         spare_bytes: Callable[[], int],
     ) -> None:
         self._replicas = replicas
-        self._damage, self._forward = replicas.damage, forward
-        self._clock, self._spare_bytes = clock, spare_bytes
+        self._damage = replicas.damage
+        self._forward = forward
+        self._clock = clock
+        self._spare_bytes = spare_bytes
         copies = Copies(replicas, store, reader, forward, remote_log)
         self.files = FileRepair(replicas, store, reader, copies, cluster_version)
         self._found = asyncio.Event()
@@ -102,7 +104,8 @@ class Repairer:
         settled = await self.files.attempt(file, give_up, offered)
         pause = min(RETRY_S * 2 ** min(file.failures, 16), RETRY_MAX_S if file.obstacle else LOST_RETRY_S)
         file.due = asyncio.get_running_loop().time() + pause
-        waiters, file.waiters = file.waiters, []
+        waiters = file.waiters
+        file.waiters = []
         for waiter in waiters:
             waiter()
         if (file.stand_ins or file not in self._damage.files) and (replica := self._damage.holder(file)) is not None:
@@ -133,7 +136,8 @@ class Repairer:
         The others fetch the entries from that replica, so an error is raised only if none responds.
         """
         request = repair_pb2.OfferCopiesRequest(group=group, entries=copies)
-        restored, errors = list[int](), list[RaftmqError]()
+        restored = list[int]()
+        errors = list[RaftmqError]()
         for node in sorted(nodes):
             try:
                 restored.append((await OFFER_COPIES.call(self._to(node), request, GIVE_UP_TIMEOUT_MS)).offsets)
@@ -261,7 +265,8 @@ class Repairer:
         self, request: repair_pb2.AskToRebuildRequest, _timeout_ms: int
     ) -> repair_pb2.AskToRebuildResponse:
         applicant = ReplicaId(NodeId(request.node), StoreId(request.store))
-        group, term = GroupId(request.group), Term(request.term)
+        group = GroupId(request.group)
+        term = Term(request.term)
         consent = self._replicas.rebuilder.consent(group, applicant, term, self._clock.tick())
         return repair_pb2.AskToRebuildResponse(term=consent.term, stored_bytes=consent.stored_bytes)
 

@@ -36,11 +36,9 @@ def set_aside_row(create_machine: CreateMachine[StateMachine], store: Store, row
     """
     assert row.damaged is not None
     kept = replace(row, generation=row.damaged, damaged=None)
-    machine, anchor, header = (
-        load_machine(create_machine, kept, store),
-        Anchor(),
-        partial(_header, store, kept.generation),
-    )
+    machine = load_machine(create_machine, kept, store)
+    anchor = Anchor()
+    header = partial(_header, store, kept.generation)
     first = header(bisect_left(range(machine.applied_index), True, lo=1, key=lambda index: bool(header(index))))
     if first is None or (first.index > machine.raft_start and read_segment(store, kept.generation) is None):
         return None

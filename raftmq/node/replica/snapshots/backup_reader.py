@@ -100,7 +100,8 @@ class LogCopies:
             async for part in records:
                 await self._throttle(size_of(part))
                 yield part
-        index, last = cut.head.raft_start, cut.head.meta.index
+        index = cut.head.raft_start
+        last = cut.head.meta.index
         while index <= last:
             entries = (await self.entries(replica.id, index, last, PART_BYTES)).entries
             if not entries.entries:
@@ -143,7 +144,8 @@ class LogCopies:
         segments = [] if replica.manifest is None else list(islice(replica.manifest.from_index(first), 2))
         if not segments or segments[0].first_index > first:
             return LogPart(SnapshotEntries(()), replica.row.raft_start)
-        entries, size = list[LogEntry](), 0
+        entries = list[LogEntry]()
+        size = 0
         for entry in await self._remote().entries(replica.id, segments, first):
             if entry.index > last or (entries and size + entry.size > max_bytes):
                 break

@@ -52,11 +52,13 @@ class OutgoingSnapshot:
         """Yield the snapshot's parts that follow the log entries: the state machine's keys and values, and then their
         checksum. Raises StorageError."""
         part: list[StateRow] = []
-        size, total = 0, StateDigest()
+        size = 0
+        total = StateDigest()
         for row in self.rows:
             if part and (size + len(row[2]) > part_bytes or len(part) == PART_ROWS):
                 yield SnapshotState(tuple(part))
-                part, size = [], 0
+                part = []
+                size = 0
             part.append(row)
             size += len(row[2])
             total.add((row,))
@@ -70,13 +72,15 @@ def capture_snapshot(replica: Replica, from_index: LogIndex) -> OutgoingSnapshot
     Returns None if that is not possible right now, because the replica is halted or has not yet persisted what it
     applied. Raises StorageError if its log or state cannot be read.
     """
-    index, row = replica.machine.applied_index, replica.row
+    index = replica.machine.applied_index
+    row = replica.row
     if not replica.status.is_running or not row.raft_start <= index <= replica.node.persisted_index:
         return None
     segment = replica.compaction_state.segment
     if not replica.compaction_state.is_settled:
         return None
-    term, membership = replica.node.term_at(index), replica.node.membership_at(index)
+    term = replica.node.term_at(index)
+    membership = replica.node.membership_at(index)
     if term is None or membership is None or not membership.voters:
         return None
     head = SnapshotHead(

@@ -70,7 +70,8 @@ class IncomingSnapshot(Generic[Machine]):
         self.generation = generation
         self.extents = Extents()
         self.is_whole = False
-        self._start, self._anchor = head.raft_start, head.anchor
+        self._start = head.raft_start
+        self._anchor = head.anchor
         self._end: LogEntry | None = None
         self._configured: LogEntry | None = None
         self._runs: list[tuple[Term, LogIndex]] = []
@@ -191,9 +192,13 @@ class IncomingSnapshot(Generic[Machine]):
         return LogIndex(self._start - 1) if self._configured is None else self._configured.index
 
     def _append(self, entry: LogEntry) -> None:
-        chain, offset, term = self._anchor.chain, self._anchor.offset, self._anchor.term
+        chain = self._anchor.chain
+        offset = self._anchor.offset
+        term = self._anchor.term
         if self._end is not None:
-            chain, offset, term = self._end.chain, self._end.next_offset, self._end.term
+            chain = self._end.chain
+            offset = self._end.next_offset
+            term = self._end.term
         if entry.index != self.next_index or entry.index > self.meta.index:
             raise CorruptEntry(
                 f"expected snapshot entries {self.next_index} to {self.meta.index}, but got entry {entry.index}"
@@ -210,7 +215,8 @@ class IncomingSnapshot(Generic[Machine]):
         self._end = entry
 
     def _finish(self, expected: bytes) -> None:
-        meta, end = self.meta, self._end
+        meta = self.meta
+        end = self._end
         if end is None or (end.index, end.term, end.chain) != (meta.index, meta.term, self._head.chain):
             raise CorruptEntry(f"the snapshot's log does not end with entry {meta.index} of term {meta.term}")
         configured = self._configured
@@ -243,7 +249,8 @@ class IncomingSnapshot(Generic[Machine]):
         This needs checking because the state may come from a replica that is behind the one that sent the compacted
         segment.
         """
-        machine, segment = self.machine, self.segment
+        machine = self.machine
+        segment = self.segment
         if segment is None:
             if (manifest := machine.offloaded) is not None:
                 return manifest.covers(machine.log_start_offset, self._anchor.offset)

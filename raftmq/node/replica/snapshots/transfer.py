@@ -138,7 +138,8 @@ async def state_parts(
     If the state cannot be read a second time either, the replica is reported as damaged. Otherwise a leader would go on
     failing to send it.
     """
-    parts, what = cut.ending(min(part_bytes, PART_BYTES)), "the state machine's state"
+    parts = cut.ending(min(part_bytes, PART_BYTES))
+    what = "the state machine's state"
     part: SnapshotState | SnapshotEnd | None = None
     while not isinstance(part, SnapshotEnd):
         try:
@@ -197,7 +198,8 @@ class SnapshotSender:
             self._replicas.touch(group_id)  # compaction was paused
 
     async def _parts(self, replica: Replica, cut: OutgoingSnapshot) -> AsyncGenerator[SnapshotPart, None]:
-        group_id, head = replica.id, cut.head
+        group_id = replica.id
+        head = cut.head
         _log.info("sending snapshot", group=group_id, first=head.first_index, last=head.meta.index)
         yield head
         if cut.has_segment:
@@ -232,7 +234,8 @@ class SnapshotSender:
                 if failed is group:  # the second time, as with any read
                     self._replicas.damage_found(group, str(error))
                     raise DataLoss(f"the log of Raft group {group_id} cannot be read on this node") from error
-                failed, cut = group, None
+                failed = group
+                cut = None
             if cut is not None:
                 return group, cut
             await asyncio.sleep(CUT_PAUSE_S)

@@ -132,7 +132,8 @@ def _covered_pages(stripe: PartialBytes, parity: Parity) -> dict[int, bytes | No
 
 def _candidates(page: bytes, difference: bytes) -> Iterator[bytes]:
     """Yield `page` with all bits of `difference` inverted, and then, if those are few, with each subset of them."""
-    content, wrong = int.from_bytes(page, "little"), int.from_bytes(difference, "little")
+    content = int.from_bytes(page, "little")
+    wrong = int.from_bytes(difference, "little")
     yield (content ^ wrong).to_bytes(len(page), "little")
     if wrong.bit_count() <= FLIPS_MAX:
         bits = []

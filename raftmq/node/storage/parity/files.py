@@ -199,7 +199,8 @@ class ParityFiles:
 
         The newest log may end in a torn write, and damage in it never keeps the database from opening.
         """
-        before, names = self.repairs, self.sizes()
+        before = self.repairs
+        names = self.sizes()
         logs = sorted((name for name in names if name.endswith(".log")), key=lambda name: (len(name), name))
         for name in (*logs[:-1], *(name for name in names if name.startswith("MANIFEST"))):
             with suppress(OSError), self._lock, (self._database / name).open("rb") as file:

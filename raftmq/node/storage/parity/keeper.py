@@ -48,7 +48,8 @@ class ParityKeeper:
         Once the files have stopped growing, they are listed only in the logs' turns, or when one is added or removed.
         """
         self._turns += 1
-        is_for_logs, modified_ns = self._turns % LOG_TURNS == 0, self._files.modified_ns()
+        is_for_logs = self._turns % LOG_TURNS == 0
+        modified_ns = self._files.modified_ns()
         if is_for_logs or modified_ns != self._listed_mtime_ns:
             sizes = self._files.sizes()
             others = {name: size for name, size in sizes.items() if not name.endswith(".log")}

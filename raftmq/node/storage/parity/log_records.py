@@ -25,7 +25,8 @@ _POLYNOMIAL = 0x82F63B78
 
 def corrected(block: bytes) -> bytes:
     """Return `block` with its records corrected, up to the first one that has worse damage or is incomplete."""
-    result, at = bytearray(block), 0
+    result = bytearray(block)
+    at = 0
     while at + _HEADER.size <= len(result) and (not _syndrome(result, at) or _correct_record(result, at)):
         at += _HEADER.size + _HEADER.unpack_from(result, at)[1]
     return bytes(result)
@@ -45,7 +46,8 @@ def _correct_record(block: bytearray, at: int) -> bool:
     """Invert the one bit that makes the record at `at` match its CRC, and return whether there is such a bit."""
     content = 8 * (at + _HEADER.size)
     candidates = list(range(8 * at, content))
-    syndrome, effect = _syndrome(block, at), 1
+    syndrome = _syndrome(block, at)
+    effect = 1
     for bit in reversed(range(content, content + 8 * _HEADER.unpack_from(block, at)[1])):
         effect = effect >> 1 ^ (_POLYNOMIAL if effect & 1 else 0)
         if effect == syndrome:

@@ -20,12 +20,14 @@ from raftmq.common.ids import Generation, Term
 from raftmq.core.records.log_entry import CHAIN_BYTES, CHAIN_LOST, LogEntry, crc32c
 from raftmq.node.io_interfaces import LogRowKind, PutState, RowKind, StateKind, StorageError, TrimPoint, TruncateFrom
 
-_FORMAT, _FORMAT_WITH_TERMS = 1, 2
+_FORMAT = 1
+_FORMAT_WITH_TERMS = 2
 _ROW = struct.Struct(">BQQQQQQIII?")
 _TERM_RUN = struct.Struct(">QQ")
 _CRC = struct.Struct(">I")
 _NAME = re.compile(r"([0-9]+)-([0-9a-f]{16})\.seg")
-_first_index, _next_index = attrgetter("first_index"), attrgetter("next_index")
+_first_index = attrgetter("first_index")
+_next_index = attrgetter("next_index")
 
 
 class Segment(NamedTuple):
@@ -89,7 +91,8 @@ def decode_row(value: bytes) -> Segment:
     body = value[: -_CRC.size]
     if len(body) >= _ROW.size and crc32c(body) == int.from_bytes(value[-_CRC.size :]):
         version, *fixed = _ROW.unpack_from(body)
-        last_chain, runs = body[_ROW.size :][:CHAIN_BYTES], body[_ROW.size + CHAIN_BYTES :]
+        last_chain = body[_ROW.size :][:CHAIN_BYTES]
+        runs = body[_ROW.size + CHAIN_BYTES :]
         if version == _FORMAT and not last_chain:
             return Segment(*fixed)
         if version == _FORMAT_WITH_TERMS and runs and not len(runs) % _TERM_RUN.size:
@@ -108,7 +111,8 @@ class Change(NamedTuple):
 def trimmed(segments: Segments, start: TrimPoint) -> Change:
     """Remove the entries before `start`."""
     at = bisect_right(segments, start.index, key=_next_index)
-    kept, removed = segments[at:], segments[:at]
+    kept = segments[at:]
+    removed = segments[:at]
     if not kept or kept[0].first_index >= start.index:
         return Change(kept, (), removed)
     first = kept[0]._replace(first_index=start.index, first_offset=start.offset)
@@ -119,7 +123,8 @@ def truncated(segments: Segments, op: TruncateFrom) -> Change:
     """Remove the entries from ``op.index`` on. A file that holds some of them is sealed, because the entries that
     replace them cannot follow them in the same file."""
     at = bisect_left(segments, op.index, key=_first_index)
-    kept, removed = segments[:at], segments[at:]
+    kept = segments[:at]
+    removed = segments[at:]
     if not kept or kept[-1].next_index <= op.index:
         return Change(kept, (), removed)
     last = kept[-1]._replace(next_index=op.index, next_offset=op.offset, is_sealed=True, last_chain=CHAIN_LOST)

@@ -62,9 +62,13 @@ def encode_append(
 
     The file then ends at a multiple of `page_bytes`, so that a torn write of the next append cannot touch this one.
     """
-    blocks, parts, position = list(earlier), list[bytes](), length
+    blocks = list(earlier)
+    parts = list[bytes]()
+    position = length
     for group in _grouped(entries, block_bytes):
-        rows, payloads, last = b"".join([each.row for each in group]), [each.payload for each in group], group[-1]
+        rows = b"".join([each.row for each in group])
+        payloads = [each.payload for each in group]
+        last = group[-1]
         size = sum(map(len, payloads))
         blocks.append(Block(position, len(rows), size, crc32c(rows), last.index + 1, last.next_offset, last.wall_ms))
         parts += (rows, *payloads)
@@ -82,7 +86,8 @@ def _grouped(entries: Sequence[LogEntry], block_bytes: int) -> Iterator[Sequence
         size += entry.size
         if size > block_bytes and at > first:
             yield entries[first:at]
-            first, size = at, entry.size
+            first = at
+            size = entry.size
     yield entries[first:]
 
 
@@ -101,12 +106,14 @@ def split_rows(block: Block, rows: bytes, first_index: int) -> Iterator[StoredEn
     """Yield the entries of `block` from `first_index` on, given its `rows`."""
     if len(rows) != block.rows_bytes or crc32c(rows) != block.rows_crc:
         raise CorruptEntry(f"the block at byte {block.position} fails its checksum")
-    at, payload_at = 0, block.position + len(rows)
+    at = 0
+    payload_at = block.position + len(rows)
     while at < len(rows):
         if len(rows) - at < ROW_BYTES:
             raise CorruptEntry(f"the block at byte {block.position} ends in the middle of an entry")
         index, offset, records, inline_bytes, payload_bytes = ROW_POSITION.unpack_from(rows, at)
-        begin, at = at, at + ROW_BYTES + inline_bytes
+        begin = at
+        at = at + ROW_BYTES + inline_bytes
         if index >= first_index:
             yield StoredEntry(index, offset + records, records, rows[begin:at], payload_at, payload_bytes)
         payload_at += payload_bytes

@@ -64,8 +64,11 @@ class Mover:
 
     def __init__(self, store: SegmentedStore) -> None:
         self._store = store
-        self._database, self._files, self._sizes = store.database, store.files, store.sizes
-        self._pending, self._tail_bytes = store.pending, store.database.tail_sizes.of
+        self._database = store.database
+        self._files = store.files
+        self._sizes = store.sizes
+        self._pending = store.pending
+        self._tail_bytes = store.database.tail_sizes.of
         self.moved_bytes = 0
         """The size of all entries that this process has moved."""
 
@@ -143,7 +146,8 @@ class Mover:
                 segments = self._store.catalog.get(generation)
                 start = LogIndex(segments[-1].next_index if segments else self._pending.starts.get(generation, 0))
                 self._pending.moving = generation, start
-            active, blocks = None, []
+            active = None
+            blocks = []
             if segments and not segments[-1].is_sealed:
                 with suppress(StorageError):  # A damaged file is left as it is, and the log continues in a new one.
                     active, blocks = segments[-1], self._store.reader.blocks(generation, segments[-1])
@@ -166,7 +170,9 @@ class Mover:
         self, generation: Generation, active: Segment | None, blocks: list[Block], entries: Sequence[LogEntry]
     ) -> Generator[Step, None, Segment]:
         """Durably add `entries` to the file of `active`, or to a new one, and return the segment with them."""
-        first, last, sizes = entries[0], entries[-1], self._sizes
+        first = entries[0]
+        last = entries[-1]
+        sizes = self._sizes
         number = next(self._store.file_numbers) if active is None else active.number
         before = active or Segment(number, first.index, 0, first.base_offset, 0, 0, 0, 0, 0, False)
         name = file_name(generation, number)
@@ -205,7 +211,9 @@ class Mover:
 
     def _list(self, generation: Generation, segment: Segment, entries: Sequence[LogEntry], *, is_new: bool) -> bool:
         """Replace `entries` in the tail with `segment` in the catalog. Return False if the move was cancelled."""
-        store, first, last = self._store, entries[0], entries[-1]
+        store = self._store
+        first = entries[0]
+        last = entries[-1]
         with store.write_lock, store.catalog.lock:
             if self._pending.moving is None:
                 self._pending.garbage += [file_name(generation, segment.number)] if is_new else []
@@ -234,8 +242,10 @@ class Mover:
         """Remove the files that the catalog does not list."""
         pending = self._pending
         with self._store.write_lock:
-            names, pending.garbage = pending.garbage, []
-            may_have_orphans, pending.may_have_orphans = pending.may_have_orphans, False
+            names = pending.garbage
+            pending.garbage = []
+            may_have_orphans = pending.may_have_orphans
+            pending.may_have_orphans = False
         try:
             if may_have_orphans:
                 # A repair that ends after the names were read has listed its files, and one that runs looks again.

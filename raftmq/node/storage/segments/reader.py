@@ -33,16 +33,20 @@ class _Window:
     for the GIL after each system call."""
 
     def __init__(self, generation: Generation, segment: Segment, opened: _Opened, ahead: int) -> None:
-        self._generation, self._segment = generation, segment
+        self._generation = generation
+        self._segment = segment
         self._opened = opened
         self._ahead = ahead
-        self._buffer, self._at = b"", 0
+        self._buffer = b""
+        self._at = 0
 
     def read(self, position: int, size: int) -> bytes:
         begin = position - self._at
         if size and not 0 <= begin <= len(self._buffer) - size:
             ahead = min(self._ahead, self._opened.length - position)
-            self._buffer, self._at, begin = self._opened.file.read(position, max(size, ahead)), position, 0
+            self._buffer = self._opened.file.read(position, max(size, ahead))
+            self._at = position
+            begin = 0
         return self._buffer[begin : begin + size]
 
     def entry(self, stored: StoredEntry, *, has_payload: bool) -> LogEntry:
@@ -180,7 +184,8 @@ class SegmentReader:
     def _walk_file(
         self, generation: Generation, segment: Segment, reaches: _Reaches, first_index: int, ahead: int
     ) -> Iterator[tuple[_Window, StoredEntry]]:
-        name, first_index = file_name(generation, segment.number), max(first_index, segment.first_index)
+        name = file_name(generation, segment.number)
+        first_index = max(first_index, segment.first_index)
         try:
             opened = self._open(name, segment)
             window = _Window(generation, segment, opened, ahead and ahead + 2 * self._block_bytes)
@@ -210,5 +215,6 @@ class SegmentReader:
         return opened
 
     def _load(self, name: str, segment: Segment) -> _Opened:
-        file, size = self._files.open(name), index_bytes(segment.blocks)
+        file = self._files.open(name)
+        size = index_bytes(segment.blocks)
         return _Opened(segment.length, file, decode_index(file.read(segment.length - size, size), segment.index_crc))

@@ -66,11 +66,13 @@ class Rewriter:
         only if the file still reads as it did then, because the fault may have passed. Only one replacement may run at
         a time. Raises ReplacementUnreadable, and then keeps the old file.
         """
-        store, generation = self._store, remains.generation
+        store = self._store
+        generation = remains.generation
         with store.write_lock:
             store.pending.is_rewriting = True
         try:
-            whole, kept = list[Segment](), list[Segment]()
+            whole = list[Segment]()
+            kept = list[Segment]()
             for is_whole, run in remains.runs():
                 if is_whole:
                     entries = [remains.entries[index] for index in run]
@@ -83,7 +85,8 @@ class Rewriter:
             return kept if self._list(remains, tuple(sorted(whole + kept, key=attrgetter("first_index")))) else None
         finally:
             with store.write_lock:
-                store.pending.is_rewriting, store.pending.may_have_orphans = False, True
+                store.pending.is_rewriting = False
+                store.pending.may_have_orphans = True
 
     def _expect_readable(self, generation: Generation, segment: Segment) -> None:
         name = file_name(generation, segment.number)
@@ -96,7 +99,9 @@ class Rewriter:
 
     def _kept(self, remains: Remains, missing: range, *, is_first: bool) -> Segment:
         """Return the segment that lists the damaged file for a run of missing entries."""
-        old, offsets, after = remains.segment, remains.offsets(missing), remains.entries.get(missing.stop)
+        old = remains.segment
+        offsets = remains.offsets(missing)
+        after = remains.entries.get(missing.stop)
         number = old.number if is_first else next(self._store.file_numbers)
         if not is_first:
             name = file_name(remains.generation, old.number)
@@ -118,7 +123,9 @@ class Rewriter:
         )
 
     def _list(self, remains: Remains, pieces: tuple[Segment, ...]) -> bool:
-        store, generation, old = self._store, remains.generation, remains.segment
+        store = self._store
+        generation = remains.generation
+        old = remains.segment
         with store.write_lock, store.catalog.lock:
             segments = store.catalog.get(generation)
             at = next((at for at, each in enumerate(segments) if each.number == old.number), None)

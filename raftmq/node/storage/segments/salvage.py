@@ -72,7 +72,8 @@ class Remains:
 
     def offsets(self, missing: range) -> range:
         """Return the offsets that a run of missing entries held."""
-        before, after = self.entries.get(missing.start - 1), self.entries.get(missing.stop)
+        before = self.entries.get(missing.start - 1)
+        after = self.entries.get(missing.stop)
         return range(
             self.segment.first_offset if before is None else before.next_offset,
             self.segment.next_offset if after is None else after.base_offset,
@@ -95,7 +96,8 @@ class Remains:
             index = copy.index
             if index in self.entries or not self.segment.first_index <= index < self.segment.next_index:
                 continue
-            header, after = self.headers.get(index), self._after(index)
+            header = self.headers.get(index)
+            after = self._after(index)
             if header is not None:
                 is_proved = header.row == copy.row
             elif copy.is_placeholder or not self._fits(copy):
@@ -121,11 +123,14 @@ class Remains:
         """
         offsets = self.offsets(missing)
         known = self._before(missing.start) or Anchor()
-        known, floors = replace(known, offset=Offset(offsets.start)), []
+        known = replace(known, offset=Offset(offsets.start))
+        floors = []
         for index in missing:
             header = self.headers.get(index)
             floors.append((known.offset, known := known if header is None else Anchor.after(header)))
-        end, after, made = offsets.stop, self._after(missing[-1]), list[LogEntry]()
+        end = offsets.stop
+        after = self._after(missing[-1])
+        made = list[LogEntry]()
         for index, (floor, known) in zip(reversed(missing), reversed(floors), strict=True):
             header = self.headers.get(index)
             begin = max(floor, end - GAP_MAX) if header is None else header.base_offset
@@ -148,7 +153,9 @@ class Remains:
 
     def _fits(self, entry: LogEntry) -> bool:
         """Return whether nothing that is known contradicts `entry`."""
-        segment, before, after = self.segment, self._before(entry.index), self._after(entry.index)
+        segment = self.segment
+        before = self._before(entry.index)
+        after = self._after(entry.index)
         return (
             (before is None or (before.offset == entry.base_offset and chain_follows(before.chain, entry)))
             and (after is None or (entry.next_offset == after.base_offset and chain_follows(entry.chain, after)))
@@ -195,15 +202,19 @@ def _read_index(content: PartialBytes, segment: Segment) -> list[Block] | None:
 
 
 def _by_index(remains: Remains, blocks: Sequence[Block]) -> None:
-    segment, content = remains.segment, remains.content
-    unproved, first, is_intact = list[int](), 0, True
+    segment = remains.segment
+    content = remains.content
+    unproved = list[int]()
+    first = 0
+    is_intact = True
     for block in blocks:
         if block.next_index > segment.first_index and first < segment.next_index:
             payloads_at = block.position + block.rows_bytes
             rows = list(_rows(content, block.position, payloads_at))
             stored_rows = content.get(block.position, payloads_at)
             if stored_rows is None or crc32c(stored_rows) != block.rows_crc:
-                rows, is_intact = [row for row in rows if first <= row[1].index < block.next_index], False
+                rows = [row for row in rows if first <= row[1].index < block.next_index]
+                is_intact = False
                 unproved += [header.index for _, header in rows]
             _keep_block(remains, block, rows)
         first = block.next_index
@@ -218,7 +229,8 @@ def _keep_block(remains: Remains, block: Block, rows: Sequence[tuple[int, LogEnt
     A damaged row may misstate its payload's length, so each payload is sought by counting from the block's start and
     from its end. Between two such rows both counts are wrong, and then each is tried with one flipped bit.
     """
-    content, start = remains.content, block.position + block.rows_bytes
+    content = remains.content
+    start = block.position + block.rows_bytes
     sizes = [_payload_bytes(header) for _, header in rows]
     row_ends = [block.position, *(position + len(header.row) for position, header in rows)]
     gaps = list(map(partial(_claimed_bytes, content), row_ends, [*(position for position, _ in rows), start]))
@@ -238,15 +250,18 @@ def _claimed_bytes(content: PartialBytes, at: int, end: int) -> int:
     total = 0
     while at + ROW_BYTES <= end and (fixed := content.get(at, at + ROW_BYTES)) is not None:
         *_, inline_bytes, payload_bytes = ROW_POSITION.unpack_from(fixed)
-        at, total = at + ROW_BYTES + inline_bytes, total + payload_bytes
+        at = at + ROW_BYTES + inline_bytes
+        total = total + payload_bytes
     return total
 
 
 def _without_index(remains: Remains) -> None:
     """Follow the blocks from the start of the file, for as long as each row continues the hash chain of the one before.
     The result is kept only if that chain also joins an entry outside the file."""
-    content, segment = remains.content, remains.segment
-    at, last = 0, None
+    content = remains.content
+    segment = remains.segment
+    at = 0
+    last = None
     while True:
         block: list[LogEntry] = []
         at, header = next(_rows(content, at, content.length), (at, None))  # An earlier index may come first.
@@ -258,7 +273,8 @@ def _without_index(remains: Remains) -> None:
         for header in block:
             remains._keep(header, [content.get(at, at + _payload_bytes(header))])
             at += _payload_bytes(header)
-    first, final = remains.headers.get(segment.first_index), remains.headers.get(segment.next_index - 1)
+    first = remains.headers.get(segment.first_index)
+    final = remains.headers.get(segment.next_index - 1)
     is_joined = (first is not None and remains.before is not None) or (final is not None and remains.after is not None)
     if not is_joined or not all(remains._fits(header) for header in (first, final) if header is not None):
         remains._forget(remains.headers)

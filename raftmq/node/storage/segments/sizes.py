@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from raftmq.common.frozen_dataclass import frozen
 
-KIB, MIB = 1 << 10, 1 << 20
+KIB = 1 << 10
+MIB = 1 << 20
 
 
 @frozen

@@ -34,9 +34,16 @@ PREFIX_BYTES = PREFIX.size
 LONE_MESSAGE = struct.Struct(">IBIBI")
 """A frame header followed by the prefix of the frame's only message."""
 LONE_MESSAGE_BYTES = LONE_MESSAGE.size
-DATA, HEADERS, WINDOW_UPDATE = 0, 1, 8
-END_STREAM, END_HEADERS, PADDED = 1, 4, 8
-NO_ERROR, PROTOCOL_ERROR, REFUSED_STREAM, CANCEL = 0, 1, 7, 8
+DATA = 0
+HEADERS = 1
+WINDOW_UPDATE = 8
+END_STREAM = 1
+END_HEADERS = 4
+PADDED = 8
+NO_ERROR = 0
+PROTOCOL_ERROR = 1
+REFUSED_STREAM = 7
+CANCEL = 8
 NUMBER_MAX = 2**31 - 1
 """The maximum stream id, and the maximum window size."""
 FIRST_WINDOW, FIRST_FRAME_BYTES, LARGEST_FRAME_BYTES = 65_535, 16_384, 2**24 - 1
@@ -101,7 +108,8 @@ class PartialBuffer:
         self.held += more
         if len(self.held) < self._wanted:
             return None
-        whole, self.held = self.held, bytearray()
+        whole = self.held
+        self.held = bytearray()
         return whole
 
 
@@ -271,7 +279,8 @@ class Connection(asyncio.Protocol):
     def headers_frame(self, call: int, block: bytes, flags: int = 0) -> bytes:
         """Return the frame for a header block. It must be written before any later one."""
         if self._table_size_update:
-            block, self._table_size_update = self._table_size_update + block, b""
+            block = self._table_size_update + block
+            self._table_size_update = b""
         return HEAD.pack(len(block) << 8 | HEADERS, END_HEADERS | flags, call) + block
 
     def write_headers(self, call: int, block: bytes, flags: int = 0) -> None:

@@ -43,7 +43,8 @@ class InboundConnection(Connection):
     def on_call(self, number: int, headers: Headers) -> None:
         if number % 2 == 0:
             raise Violation("a client must use odd HTTP/2 stream ids")
-        self.newest_call, self.request_headers = number, headers
+        self.newest_call = number
+        self.request_headers = headers
         if len(self.calls) >= CALLS_MAX:
             self.reset(number, REFUSED_STREAM)
         else:

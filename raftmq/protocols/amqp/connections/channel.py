@@ -118,7 +118,8 @@ class Channel(BaseChannel):
                     waiting = self._try(kind, payload) or (pause() if must_pause() else None)
         finally:
             self.busy = None
-            backlog, self._backlog = self._backlog, deque()
+            backlog = self._backlog
+            self._backlog = deque()
             self.connection.hold(-sum(len(payload) + FRAME_BYTES for _, payload in backlog))
         for kind, payload in backlog:  # these belong to the next channel with this number
             self.connection.on_frame(kind, self.number, payload)
@@ -189,7 +190,8 @@ class Channel(BaseChannel):
         if self.publisher.confirms:
             raise precondition_failed("cannot switch from confirm to tx mode")
         if self.publisher.held is None:
-            self.publisher.held, self.subscriber.held = [], []
+            self.publisher.held = []
+            self.subscriber.held = []
         self.send("tx.select_ok")
 
     async def _tx_commit(self, _asked: object) -> None:
@@ -263,7 +265,9 @@ class Channel(BaseChannel):
         return name
 
     async def _queue_declare(self, request: request_types.QueueDeclare) -> None:
-        queues, vhost, name = self.connection.node.queues, self._session.vhost, _stripped(request.name)
+        queues = self.connection.node.queues
+        vhost = self._session.vhost
+        name = _stripped(request.name)
         if name.startswith(REPLIES):  # a responder checks whether the requester is still there
             if name != REPLIES and await queues.find(vhost.broker_name(name)) is None:
                 raise not_found("queue", name, vhost)

@@ -143,7 +143,8 @@ class ChannelSubscriber:
             raise AmqpError(Code.NOT_ALLOWED, f"a channel can have at most {CONSUMERS_MAX} consumers")
         has_offset = stream_arguments.OFFSET in request.arguments
         queue = None if request.name == REPLIES else await self._readable(request.name, only_stream=has_offset)
-        priority, queues = consumer_priority(request.arguments, request.name, self._vhost), self._node.queues
+        priority = consumer_priority(request.arguments, request.name, self._vhost)
+        queues = self._node.queues
         start_reader = await self._stream_start(queue, request) if isinstance(queue, Stream) else None
         queue = queue or self._reply_queue(request)
         in_use = AmqpError(Code.ACCESS_REFUSED, f"{resource_name('queue', request.name, self._vhost)} in exclusive use")
@@ -253,17 +254,19 @@ class ChannelSubscriber:
         Without one, send the reply to ``basic.get``, which reports the `ready` count.
         """
         head, tail = (_GET_OK, min(ready, 2**32 - 1).to_bytes(4, "big")) if consumer is None else (consumer.head, b"")
-        number, frame_bytes, pack, content = (
-            self._channel.number,
-            self.connection.frame_bytes,
-            _TAG.pack,
-            methods.content,
-        )
-        waiting, too_late, tag, frames = self._unacknowledged, self._too_late, self._tag, []
+        number = self._channel.number
+        frame_bytes = self.connection.frame_bytes
+        pack = _TAG.pack
+        content = methods.content
+        waiting = self._unacknowledged
+        too_late = self._too_late
+        tag = self._tag
+        frames = []
         now = self.connection.activity.now()
         for message in messages:
             tag += 1
-            envelope, deliveries = x_death.for_client(message.envelope), message.deliveries
+            envelope = x_death.for_client(message.envelope)
+            deliveries = message.deliveries
             if deliveries and queue.declared.arguments.get("x-queue-type") == "quorum":
                 envelope = envelope.changed(headers={"x-delivery-count": deliveries})
             method = b"".join((head, pack(tag, deliveries > 0), envelope.route, tail))
@@ -271,7 +274,8 @@ class ChannelSubscriber:
             if not no_ack:
                 waiting[tag], message.too_late = (queue, consumer, message, now), too_late
             if not queue.keeps_content:
-                message.envelope, message.body = NO_ENVELOPE, b""
+                message.envelope = NO_ENVELOPE
+                message.body = b""
         self._tag = tag
         self._counts["delivered"] += len(messages)
         self.connection.activity.delivered += len(messages)
@@ -317,7 +321,8 @@ class ChannelSubscriber:
     def pass_on(self) -> None:
         """Send the buffered acknowledgements to their queues. Call this before handling any other kind of frame."""
         if self._acknowledged:
-            acknowledged, self._acknowledged = self._acknowledged, []
+            acknowledged = self._acknowledged
+            self._acknowledged = []
             self._settle(Settlement.ACK, acknowledged)
 
     def settle(self, settlement: Settlement, tag: int, *, multiple: bool) -> None:
@@ -378,7 +383,8 @@ class ChannelSubscriber:
         """Deliver messages from the queues whose consumers have free prefetch capacity again. The queues take turns
         going first, because one queue may use up the channel's whole prefetch limit.
         """
-        queues, self._to_feed = list(self._to_feed), {}
+        queues = list(self._to_feed)
+        self._to_feed = {}
         self._turn = (self._turn + 1) % len(queues)
         for queue in queues[self._turn :] + queues[: self._turn]:
             queue.feed()
@@ -394,7 +400,8 @@ class ChannelSubscriber:
 
     async def flush(self) -> None:
         """Wait until all acknowledgements and rejections on this channel are durable."""
-        touched, self.touched = self.touched, QueueSet()
+        touched = self.touched
+        self.touched = QueueSet()
         for queue in touched:
             await queue.flush()
 
@@ -402,7 +409,8 @@ class ChannelSubscriber:
 
     def commit(self) -> None:
         assert self.held is not None
-        held, self.held = self.held, []
+        held = self.held
+        self.held = []
         for settlement, settled in held:
             self._settle(settlement, settled.values())
 
@@ -415,7 +423,8 @@ class ChannelSubscriber:
             self.held = []
 
     def requeue_all(self) -> None:
-        waiting, self._unacknowledged = self._unacknowledged, OrderedDict()
+        waiting = self._unacknowledged
+        self._unacknowledged = OrderedDict()
         self._settle(Settlement.REQUEUE, waiting.values())
 
     def end(self) -> None:

@@ -82,8 +82,10 @@ class ChannelPublisher:
         if payload != self._method:
             if methods.decode(payload)[1].immediate:
                 raise AmqpError(Code.NOT_IMPLEMENTED, "immediate=true")
-            self._method, self._header = payload, b""
-        self._is_arriving, self._left = True, None
+            self._method = payload
+            self._header = b""
+        self._is_arriving = True
+        self._left = None
 
     def on_header(self, payload: bytes) -> Waiting:
         if not self._is_arriving or self._left is not None or payload[:2] != PUBLISH[:2]:
@@ -103,19 +105,23 @@ class ChannelPublisher:
         return None if self._left else self._arrived(b"")
 
     def _read_envelope(self, written: bytes) -> None:
-        method, self._header = self._method, b""
+        method = self._method
+        self._header = b""
         key_at = 7 + method[6]
         end = key_at + 1 + method[key_at]
         envelope = Envelope(method[6:end], written)
         if envelope.route != self._envelope.route or self._keys:
             self._allowed_in = -1
-        self._is_mandatory, self._keys = bool(method[end] & _MANDATORY), ()
+        self._is_mandatory = bool(method[end] & _MANDATORY)
+        self._keys = ()
         if envelope.headers and (keys := envelope.further_keys("CC", "BCC")):
-            self._keys, self._allowed_in = keys, -1
+            self._keys = keys
+            self._allowed_in = -1
         if "BCC" in envelope.headers:
             envelope = envelope.changed(headers={"BCC": None})
         envelope = x_death.from_client(envelope)
-        user, login = envelope.properties.get("user_id"), self._connection.session.login
+        user = envelope.properties.get("user_id")
+        login = self._connection.session.login
         if user is not None and user != login.encode():
             shown = user.decode(errors="replace")
             raise precondition_failed(f"user_id property set to '{shown}' but authenticated user was '{login}'")
@@ -124,7 +130,8 @@ class ChannelPublisher:
                 raise precondition_failed("fast reply consumer does not exist")
             self._envelope = envelope.changed(reply_to=self._channel.reply_queue)
         else:
-            self._envelope, self._header = envelope, written
+            self._envelope = envelope
+            self._header = written
 
     def _check_large(self, size: int) -> None:
         if size > (most := self._context.limits.max_message_bytes):
@@ -143,7 +150,8 @@ class ChannelPublisher:
                 self._body.append(payload)
             return None
         if self._body:
-            payload, self._body = b"".join((*self._body, payload)), []
+            payload = b"".join((*self._body, payload))
+            self._body = []
         return self._arrived(payload)
 
     # -- routing -----------------------------------------------------------------------------------------------------
@@ -151,11 +159,15 @@ class ChannelPublisher:
     def _arrived(self, body: bytes) -> Waiting:
         if self._allowed_in != self._context.cluster.image.version:
             self._authorize()
-        size, self._size, self._is_arriving, self.arriving_since_s = self._size, 0, False, None
+        size = self._size
+        self._size = 0
+        self._is_arriving = False
+        self.arriving_since_s = None
         return self._publish(self._envelope, self._keys, body, self._is_mandatory, size)
 
     def _authorize(self) -> None:
-        envelope, session = self._envelope, self._connection.session
+        envelope = self._envelope
+        session = self._connection.session
         if exchange := envelope.exchange:
             session.require_counted(permissions.to_publish(self._vhost.broker_name(exchange)))
         else:
@@ -229,7 +241,8 @@ class ChannelPublisher:
         self._connection.activity.published += 1
         self._context.messages["published" if route.targets or is_held else "unroutable"] += 1
         if is_mandatory and not route.targets:
-            code, exchange = Code.NO_ROUTE, envelope.route[1 : 1 + envelope.route[0]]
+            code = Code.NO_ROUTE
+            exchange = envelope.route[1 : 1 + envelope.route[0]]
             why = methods.encode("basic.return", code=code, text=code.name, exchange=exchange, key=envelope.raw_key)
             self._channel.send_content(why, x_death.for_client(envelope).written, body)
         receipt.done()
@@ -259,7 +272,8 @@ class ChannelPublisher:
         self._is_confirming = False
         waiting = self._unconfirmed
         while waiting and not waiting[0].left:
-            first, is_refused = self._confirmed + 1, waiting[0].error is not None
+            first = self._confirmed + 1
+            is_refused = waiting[0].error is not None
             while waiting and not waiting[0].left and (waiting[0].error is not None) == is_refused:
                 waiting.popleft()
                 self._confirmed += 1
@@ -276,7 +290,8 @@ class ChannelPublisher:
     async def commit(self) -> None:
         """Publish the transaction's messages in order. Raise AmqpError if a queue rejects one."""
         assert self.held is not None
-        failures, held = self._failures, self.held
+        failures = self._failures
+        held = self.held
         held.reverse()
         while held:
             await self._wait_for_transient_queues(held[-1][0])
@@ -298,4 +313,7 @@ class ChannelPublisher:
     def end(self) -> None:
         self.roll_back()
         self._memory.discard(self._size)
-        self._size, self._body, self._is_arriving, self.arriving_since_s = 0, [], False, None
+        self._size = 0
+        self._body = []
+        self._is_arriving = False
+        self.arriving_since_s = None

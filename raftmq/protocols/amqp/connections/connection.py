@@ -47,7 +47,8 @@ CLOSE_S = 5.0
 """The time that a client has to confirm that its connection is closed, or to close the socket."""
 ARRIVAL_S = 60.0
 """The time in which a large message must arrive. Memory is reserved for it meanwhile."""
-FRAME_BYTES_MIN, FRAME_BYTES = 4_096, 128 * 1024
+FRAME_BYTES_MIN = 4_096
+FRAME_BYTES = 128 * 1024
 CHANNELS_MAX = 2_047
 HEARTBEAT_S = 60
 _CAPABILITIES = (
@@ -176,7 +177,9 @@ class Connection(BaseConnection):
             self._is_garbled, data, at = True, b"", 0  # the start of the next frame is unknown
             self.close_with(error)
         except Exception as error:  # noqa: BLE001  a bug closes only this connection
-            self._is_garbled, data, at = True, b"", 0
+            self._is_garbled = True
+            data = b""
+            at = 0
             self.failed(error)
         self._arrived = data[at:]
         self._is_parsing = self._is_cut_short
@@ -202,7 +205,9 @@ class Connection(BaseConnection):
     def _take_frames(self, data: bytes, at: int) -> int:
         """Handle the complete frames as time and memory allow, and return the position of the first one left."""
         first = at
-        length, unpack, channels = len(data), FRAME_HEAD.unpack_from, self.channels
+        length = len(data)
+        unpack = FRAME_HEAD.unpack_from
+        channels = self.channels
         memory = self.memory
         while length - at >= FRAME_HEAD.size and memory.waiting is None:
             kind, number, size = unpack(data, at)
@@ -319,7 +324,8 @@ class Connection(BaseConnection):
             )
         self.frame_bytes = request.frame_bytes or FRAME_BYTES
         self._channels_max = min(request.channels or CHANNELS_MAX, CHANNELS_MAX)
-        self._heartbeat_s, self._expected = request.heartbeat_s, "connection.open"
+        self._heartbeat_s = request.heartbeat_s
+        self._expected = "connection.open"
 
     async def _open(self, request: request_types.ConnectionOpen) -> None:
         if self._is_rejected:

@@ -119,6 +119,7 @@ class BaseChannel(ABC):
             self._send_notices()
 
     def _send_notices(self) -> None:
-        notices, self._notices = self._notices, []
+        notices = self._notices
+        self._notices = []
         if notices and self.is_open:
             self.connection.write(b"".join(notices))

@@ -35,7 +35,8 @@ class AmqpActivity(TransportActivity):
 
     def channels(self) -> Iterator[ChannelState]:
         for channel in self._channels:
-            publisher, subscriber = channel.publisher, channel.subscriber
+            publisher = channel.publisher
+            subscriber = channel.subscriber
             yield ChannelState(
                 number=channel.number,
                 prefetch=subscriber.prefetch,

@@ -31,7 +31,8 @@ class AcknowledgementTimer:
         """Schedule a consumer timeout check at this event loop time, unless an earlier check is scheduled."""
         if self._timer is None or due_s < self._due_s:
             self.cancel()
-            self._timer, self._due_s = asyncio.get_running_loop().call_at(due_s, self._check), due_s
+            self._timer = asyncio.get_running_loop().call_at(due_s, self._check)
+            self._due_s = due_s
 
     def cancel(self) -> None:
         if self._timer is not None:

@@ -109,12 +109,14 @@ class FlowControl(asyncio.Protocol):
     @contextmanager
     def blocked(self, reason: str) -> Iterator[None]:
         """Pause reading from the client for the duration of the ``with`` block."""
-        self._blocks, self._block_reason = self._blocks + 1, reason
+        self._blocks = self._blocks + 1
+        self._block_reason = reason
         self._regulate()
         try:
             yield
         finally:
-            self._blocks, self._block_reason = self._blocks - 1, ""
+            self._blocks = self._blocks - 1
+            self._block_reason = ""
             self._regulate()
 
     def _regulate(self) -> None:
@@ -158,7 +160,9 @@ class FlowControl(asyncio.Protocol):
             self._flush()
 
     def _flush(self) -> None:
-        out, self._out, self._out_bytes = self._out, [], 0
+        out = self._out
+        self._out = []
+        self._out_bytes = 0
         if out and not self.is_lost and not self._transport.is_closing():
             self._transport.write(b"".join(out))
             if self._is_congested:

@@ -108,20 +108,23 @@ class DelayedMessages:
         return topic if isinstance(topic, Topic) and from_label(topic.label) == HOLDING_QUEUE else None
 
     async def _create_and_hold(self, key: str, incarnation: int | None) -> None:
-        topic, failure = None, None
+        topic = None
+        failure = None
         try:
             topic = await self._create(key)
         except RaftmqError as error:
             failure = error
         if incarnation != incarnations.of_virtual_host(self._context.cluster.image, key):
-            topic, failure = None, UnknownTopic("the virtual host was deleted")
+            topic = None
+            failure = UnknownTopic("the virtual host was deleted")
         for envelope, body, receipt, delay_ms in self._waiting.pop((key, incarnation)):
             if topic is not None:
                 topic.schedule(envelope, body, receipt, delay_ms)
             receipt.done(failure)
 
     async def _create(self, key: str) -> Topic:
-        cluster, broker = self._context.cluster, self._context.elevated(privileged_calls.AMQP_HOLDING_QUEUE)
+        cluster = self._context.cluster
+        broker = self._context.elevated(privileged_calls.AMQP_HOLDING_QUEUE)
         request = queue_creation(key, HOLDING_QUEUE, cluster.image.cluster_version)
         try:
             with suppress(AlreadyExists):

@@ -106,7 +106,8 @@ class Topic(Outbox[_Item]):
 
     def follow_policy(self, record: TopicRecord) -> None:
         """Use the arguments that are in force under the topic's current policy."""
-        self.declared, self.policy = declared_of(record), record.policy
+        self.declared = declared_of(record)
+        self.policy = record.policy
         self._expires_at_once = self.declared.is_immediate
         self._is_always_full = self.declared.has_zero_length and self.declared.rejects_overflow
         self._rejects_by_size = self.declared.rejects_overflow and "x-max-length-bytes" in self.declared.arguments
@@ -150,7 +151,8 @@ class Topic(Outbox[_Item]):
         self, envelope: Envelope, body: bytes, receipt: Receipt, priority: int, deliver_at_ms: int, expires_at_ms: int
     ) -> None:
         image = self._context.cluster.image
-        seals, is_legacy = image.users.seals, image.cluster_version < AMQP_HEADERS
+        seals = image.users.seals
+        is_legacy = image.cluster_version < AMQP_HEADERS
         record = written_record(
             envelope, body, priority, deliver_at_ms, expires_at_ms, seals=seals, is_legacy=is_legacy
         )
@@ -167,9 +169,11 @@ class Topic(Outbox[_Item]):
         """Return the maximum number of messages and of bytes in the next batch. A batch must fit the queue's length
         limit, because an empty queue accepts a batch of any size.
         """
-        settings, record = self._settings(), self._context.cluster.image.topics.get(self._name)
+        settings = self._settings()
+        record = self._context.cluster.image.topics.get(self._name)
         self._is_paced = settings is not None and bool(settings.max_depth_records or settings.max_depth_bytes)
-        most, free_bytes = BATCH_MAX, BATCH_BYTES
+        most = BATCH_MAX
+        free_bytes = BATCH_BYTES
         if record is not None:
             free_bytes = min(free_bytes, record.settings.max_batch_bytes - HEADER_BYTES_MAX)
         if settings is not None and settings.depth.holds_back:
@@ -210,7 +214,8 @@ class Topic(Outbox[_Item]):
             # The first messages may still fit. Once one is rejected, later ones fit only if they are smaller.
             half = len(items) // 2
             first = await self._send_to(partition, items[:half]) or [None] * half
-            rest, rejected_bytes = items[half:], len(items[half - 1][0])
+            rest = items[half:]
+            rejected_bytes = len(items[half - 1][0])
             if first[-1] and not (self._rejects_by_size and any(len(item[0]) < rejected_bytes for item in rest)):
                 return [*first, *[error] * len(rest)]
             return [*first, *(await self._send_to(partition, rest) or [None] * len(rest))]
@@ -245,7 +250,8 @@ class Topic(Outbox[_Item]):
     async def _produce(self, partition: int, batch: OwnBatch) -> None:
         group = self._record().partitions[partition].group
         if not self._producer:
-            self._producer, self._sequences = await self._context.cluster.producer_ids.allocate(1, CALL_MS), {}
+            self._producer = await self._context.cluster.producer_ids.allocate(1, CALL_MS)
+            self._sequences = {}
         header = batch.header
         header.producer_id, header.first_sequence = self._producer, self._sequences.get(partition, 0)
         await self._store(group, partition, batch)
@@ -275,7 +281,8 @@ class Topic(Outbox[_Item]):
         group.
         """
         addressed: Any = request
-        addressed.topic, addressed.group = self._name, GROUP
+        addressed.topic = self._name
+        addressed.group = GROUP
         return await self._broker.call(method, request, group=self._only_group())
 
     async def receive(
@@ -287,7 +294,8 @@ class Topic(Outbox[_Item]):
         request.topic_id = self.identity  # this node may not know yet that the queue was replaced
         request.max_wait.FromMilliseconds(wait_ms)
         if (group := self._only_group()) is not None:
-            request.partition, request.attempt_id = 0, attempt
+            request.partition = 0
+            request.attempt_id = attempt
             request.reuse_attempt_id = True
             request.acks.extend(acks[:ACKS_MAX])
         rest = acks[len(request.acks) :]
@@ -295,12 +303,15 @@ class Topic(Outbox[_Item]):
         request.topic = self._name
         request.group = GROUP
         response = await self._broker.call(rpc_methods.RECEIVE, request, CALL_MS + wait_ms, group=group)
-        name, seals, messages = self.declared.name, self._context.cluster.image.users.seals, []
+        name = self.declared.name
+        seals = self._context.cluster.image.users.seals
+        messages = []
         for message in response.messages:
             record = message.record
             envelope = envelope_of(record, name, seals, message.append_time_ms)
             messages.append(Message(envelope, record.value, message.attempt - 1, message.token))
-        combines_acks, settings = request.HasField("partition"), self._settings()
+        combines_acks = request.HasField("partition")
+        settings = self._settings()
         may_delay_acks = combines_acks and settings is not None and not acks_are_awaited(settings)
         late += len(response.acked.failures)
         return ReceiveResult(messages, response.ready, late, combines_acks, may_delay_acks)

@@ -107,7 +107,8 @@ class ConsumerRotation:
 
     def credit(self, most: int) -> int:
         """Return how many more messages the consumers can take in total (their prefetch credit), up to `most`."""
-        total, exhausted = 0, []
+        total = 0
+        exhausted = []
         for consumer in self._candidates():
             if (credit := consumer.credit()) <= 0:
                 exhausted.append(consumer)
@@ -163,7 +164,8 @@ class SingleActiveConsumer(ConsumerRotation):
 
     def _serving(self) -> QueueConsumer | None:
         """Return the single active consumer, or None while a consumer of higher priority waits to take over from it."""
-        active, successor = self._active, self._successor
+        active = self._active
+        successor = self._successor
         if self._preempts and active is not None and successor is not None and successor.priority > active.priority:
             if active.unsettled:
                 return None

@@ -92,8 +92,10 @@ class DeadLetterRoutes:
     async def _carry(
         self, topic: TopicRecord, group: QueueGroupRecord, dead_letters: Sequence[DeadLetter]
     ) -> list[bool]:
-        declared, exchange_key = declared_of(topic), group.settings.dead_letter_exchange
-        vhost, exchange = VirtualHost.containing(topic.name), local_name(exchange_key)
+        declared = declared_of(topic)
+        exchange_key = group.settings.dead_letter_exchange
+        vhost = VirtualHost.containing(topic.name)
+        exchange = local_name(exchange_key)
         # The group's settings decide, since an operator may have changed them. The declaration has the AMQP spelling.
         spelled = declared.arguments.get("x-dead-letter-exchange", exchange)
         if exchange == DEFAULT_EXCHANGE:

@@ -257,7 +257,8 @@ class LeasedQueue(Queue):
 
     async def _receive(self, credit: int) -> None:
         call = partial(self.source.receive, self._worker, self._attempt, self.consumers.demand(), credit)
-        received, began_s = None, asyncio.get_running_loop().time()
+        received = None
+        began_s = asyncio.get_running_loop().time()
         try:
             if (self._has_backlog or self._is_flowing) and self._can_carry_acks():
                 self._is_waiting = not self._has_backlog
@@ -268,7 +269,8 @@ class LeasedQueue(Queue):
                         wait_ms = self._flow_ms() if self._is_waiting else 0
                         received = await self._receive_with_acks(partial(call, wait_ms))
             if received is None:
-                self._has_backlog, self._is_waiting = False, True
+                self._has_backlog = False
+                self._is_waiting = True
                 if self._ack_timer is None or self._is_flowing:
                     self._send_settlements()
                 received = await self._retry(partial(call, 0 if self._ahead else WAIT_MS), lambda: bool(self.consumers))
@@ -309,7 +311,8 @@ class LeasedQueue(Queue):
         is_unobservable = self.declared.arguments.keys().isdisjoint(("x-max-priority", "x-delivery-limit"))
         may = is_unobservable and self._settled.ended >= self._returned and self._taken >= AHEAD_MIN
         self._ahead = min(expected, RECEIVE_MAX, received.ready // 4) if may and expected >= AHEAD_MIN else 0
-        self._taken, self._received_s = 0, now
+        self._taken = 0
+        self._received_s = now
 
     def _can_carry_acks(self) -> bool:
         """Return whether a receive call can carry the pending acknowledgements without overtaking an earlier
@@ -324,7 +327,8 @@ class LeasedQueue(Queue):
         The call must not wait long for messages, because later settlements wait for its response.
         """
         async with self._sending:
-            messages, begun = self._settlements.pop(Settlement.ACK), self._settled.begun
+            messages = self._settlements.pop(Settlement.ACK)
+            begun = self._settled.begun
             self._stop_ack_timer()
             try:
                 received = await call([message.token for message in messages])
@@ -385,7 +389,8 @@ class LeasedQueue(Queue):
     def _give_back(self) -> None:
         self._ahead = 0
         if self._surplus:
-            surplus, self._surplus = self._surplus, deque()
+            surplus = self._surplus
+            self._surplus = deque()
             for message in surplus:
                 message.body = b""
             self._memory.release()
@@ -425,7 +430,8 @@ class LeasedQueue(Queue):
         self._settlements.setdefault(settlement, []).extend(messages)
         self._settled.begun += 1
         if settlement is Settlement.REQUEUE or settlement is Settlement.UNDELIVERED:
-            self._returned, self._taken = self._settled.begun, 0
+            self._returned = self._settled.begun
+            self._taken = 0
             if self._ahead:
                 self._give_back()  # they go behind the requeued messages
         if settlement is Settlement.ACK and self._has_backlog and self._pulling is not None:
@@ -436,7 +442,8 @@ class LeasedQueue(Queue):
             self._send_settlements()
 
     def _start_ack_timer(self) -> asyncio.TimerHandle:
-        loop, interval_s = asyncio.get_running_loop(), ACK_INTERVAL_MS / 1000
+        loop = asyncio.get_running_loop()
+        interval_s = ACK_INTERVAL_MS / 1000
         now = self._delayed_since_s = loop.time()
         if self._is_flowing and not self._is_loaded:
             due = now + FLOW_MS / 1000
@@ -451,7 +458,8 @@ class LeasedQueue(Queue):
 
         One long wait would end in the next burst if bursts came at just that interval, and delay its messages.
         """
-        self._expects_get, self._ack_timer = False, None
+        self._expects_get = False
+        self._ack_timer = None
         next_s = min(due_s + ACK_INTERVAL_MS / 1000, self._delayed_since_s + RIDE_ALONG_MS / 1000)
         if next_s > due_s and self._may_delay_acks and self._context.calls.scheduler.is_loaded:
             self._ack_timer = asyncio.get_running_loop().call_at(next_s, self._end_ack_wait, next_s)
@@ -474,7 +482,9 @@ class LeasedQueue(Queue):
             while self._settlements and self._ack_timer is None:
                 await self._gathered()
                 async with self._sending:
-                    settlements, self._settlements, begun = self._settlements, {}, self._settled.begun
+                    settlements = self._settlements
+                    self._settlements = {}
+                    begun = self._settled.begun
                     self._stop_ack_timer()
                     for settlement, messages in settlements.items():
                         step = TOKENS_MAX if settlement is Settlement.ACK else RETURNED_MAX
@@ -551,7 +561,8 @@ class LeasedQueue(Queue):
     async def get(self) -> tuple[Message | None, int]:
         """Lease one message. Pending acknowledgements go in the same call, so that both need one log entry."""
         await self._until_all_is_there()  # the previous acknowledgement may still be pending
-        worker, received = self._new_worker(), None
+        worker = self._new_worker()
+        received = None
         receive = partial(self.source.receive, worker, secrets.token_hex(8), Demand(), 1)
 
         async def call() -> ReceiveResult | None:

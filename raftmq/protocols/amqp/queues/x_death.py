@@ -64,7 +64,8 @@ def dead_letter_envelope(
     if (expiration := envelope.properties.get("expiration")) is not None:
         death["original-expiration"] = expiration.decode()
     is_trusted = envelope.headers.get(VALID_IN) in (None, vhost.broker_name(queue))
-    history, others = _deaths(envelope) if is_trusted else [], []
+    history = _deaths(envelope) if is_trusted else []
+    others = []
     for before in history:
         if (before.get("queue"), before.get("reason")) != (queue, reason):
             others.append(before)

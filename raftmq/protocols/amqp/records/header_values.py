@@ -62,7 +62,8 @@ def _from_header(types: str, value: bytes) -> bytes | None:
     return written if written and _as_text(written) == (types, value) else None
 
 
-_cached_to_header, _cached_from_header = lru_cache(1_024)(_to_header), lru_cache(1_024)(_from_header)
+_cached_to_header = lru_cache(1_024)(_to_header)
+_cached_from_header = lru_cache(1_024)(_from_header)
 
 
 def _as_text(written: bytes) -> tuple[str, bytes]:

@@ -61,7 +61,8 @@ def legacy_layout(envelope: Envelope) -> Layout:
     """
     table = None
     if "headers" in envelope.properties:
-        repeated, entries = dict(_repeated(envelope)), field_tables.entries_of(envelope.properties["headers"])
+        repeated = dict(_repeated(envelope))
+        entries = field_tables.entries_of(envelope.properties["headers"])
         types = {name: chr(entries[name][0]) for name in repeated}
         unmapped = [
             (at, field_tables.short(name) + entries[name]) for at, name in enumerate(entries) if name not in types

@@ -119,7 +119,8 @@ def _without_body(envelope: Envelope, is_legacy: bool) -> bytes:
     if is_legacy:
         written = _serialized(legacy_headers(envelope))
     else:
-        table_layout, written = None, b""
+        table_layout = None
+        written = b""
         if (table := properties.get("headers")) is not None:
             table_layout, written = _cached_table(table) if len(table) <= SMALL_BYTES else _mapped_table(table)
         layout = Layout(envelope.raw_exchange, other_properties(properties), table_layout)
@@ -138,7 +139,11 @@ def _mapped_table(table: bytes) -> tuple[TableLayout, bytes]:
     entries = field_tables.entries_of(table)
     if len(field_tables.joined(entries)) != len(table):  # it repeats a name, which AMQP forbids
         return TableLayout({}, ((0, table),)), b""
-    types, unmapped, headers, key_position, key = {}, [], list[Header](), None, b""
+    types = {}
+    unmapped = []
+    headers = list[Header]()
+    key_position = None
+    key = b""
     for position, (name, written) in enumerate(entries.items()):
         is_valid_name = name and name.isprintable() and name != LAYOUT and name not in SEAL_HEADERS
         if not is_valid_name or len(headers) >= _TABLE_HEADERS_MAX or (mapped := to_header(written)) is None:
@@ -148,7 +153,8 @@ def _mapped_table(table: bytes) -> tuple[TableLayout, bytes]:
         if letters != default_type(value) or name in _ROUTE_AND_PROPERTIES:
             types[name] = letters
         if name == KEY and letters in ("S", "x"):
-            key_position, key = position, types_pb2.Record(key=value).SerializeToString()
+            key_position = position
+            key = types_pb2.Record(key=value).SerializeToString()
         else:
             headers.append((name, value))
     return TableLayout(types, tuple(unmapped), key_position), key + _serialized(headers)
@@ -314,7 +320,8 @@ def _table(layout: TableLayout, values: dict[str, bytes], other: list[Header], m
     table = b"".join([entry for _, entry in entries])
     if not other and len(table) <= max_bytes:
         return table
-    kept, free_bytes = [], max_bytes - len(field_tables.joined({OTHER_HEADERS: field_tables.write("")}))
+    kept = []
+    free_bytes = max_bytes - len(field_tables.joined({OTHER_HEADERS: field_tables.write("")}))
     for header, entry in entries:
         if header[0] != OTHER_HEADERS and len(entry) <= free_bytes - _LIST_BYTES_MIN:
             kept.append(entry)

@@ -12,9 +12,13 @@ from raftmq.protocols.amqp.wire.field_tables import Table, Timestamp
 from raftmq.protocols.amqp.wire.message_envelope import Envelope
 from raftmq.v1 import types_pb2
 
-OFFSET, FILTER, MATCH_UNFILTERED = "x-stream-offset", "x-stream-filter", "x-stream-match-unfiltered"
+OFFSET = "x-stream-offset"
+FILTER = "x-stream-filter"
+MATCH_UNFILTERED = "x-stream-match-unfiltered"
 FILTER_VALUE = "x-stream-filter-value"
-FIRST, LAST, NEXT = "first", "last", "next"
+FIRST = "first"
+LAST = "last"
+NEXT = "next"
 
 
 @frozen
@@ -70,7 +74,8 @@ def subscription_of(arguments: Table, stream: str, now_ms: int) -> Subscription:
     if isinstance(start, Timestamp):
         start, since_ms = NEXT, min(int(start) * 1000, TIMESTAMP_MAX_MS)
     elif age_ms := interval_ms(start):
-        start, since_ms = NEXT, max(0, now_ms - age_ms)
+        start = NEXT
+        since_ms = max(0, now_ms - age_ms)
     elif type(start) is not int and start not in (FIRST, LAST, NEXT):
         raise precondition_failed(
             f"invalid arg '{OFFSET}' for {stream}: it must be first, last, next, an integer, a timestamp or an "

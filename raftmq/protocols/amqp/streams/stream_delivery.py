@@ -96,7 +96,8 @@ class Stream(Queue):
         """Return the offset of the last record before `end`, or `end` if there is none. Transaction markers, aborted
         records and log compaction can leave a gap of any length behind it.
         """
-        until, step = end, 1
+        until = end
+        step = 1
         while until > start:
             offset = begin = max(start, until - step)
             found: list[int] = []
@@ -106,7 +107,8 @@ class Stream(Queue):
                 offset = max(offset + 1, response.next_offset)
             if found:
                 return found[-1]
-            until, step = begin, 2 * step
+            until = begin
+            step = 2 * step
         return end
 
     def start_reader(self, consumer: QueueConsumer, subscription: Subscription, offset: int) -> None:

@@ -78,7 +78,8 @@ class TransientQueueBridge:
             memory.release()
             arrived.set()
 
-        receipt, wrapped = Receipt(ended), [self._routes.with_overflow_policy(*pair) for pair in targets.items()]
+        receipt = Receipt(ended)
+        wrapped = [self._routes.with_overflow_policy(*pair) for pair in targets.items()]
         for envelope, record in messages:
             for queue in wrapped:
                 queue.put(envelope, record.value, receipt, max(0, record.deliver_at_ms - now_ms))

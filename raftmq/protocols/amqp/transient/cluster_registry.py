@@ -203,7 +203,8 @@ class Directory:
         if copy is not None and copy.incarnation == incarnation and copy.version > version:
             return True
         copy = self._copies.setdefault(node, _Copy(incarnation))
-        copy.incarnation, copy.version = incarnation, version
+        copy.incarnation = incarnation
+        copy.version = version
         self._change(node, copy, dict(facts) if since is not None else dict.fromkeys(copy.facts, "") | dict(facts))
         return True
 

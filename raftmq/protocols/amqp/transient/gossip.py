@@ -132,7 +132,9 @@ class DirectoryGossip:
                     link.version = None
                 link.is_failing = False
             except RaftmqError as error:
-                link.version, link.changed, link.is_failing = None, {}, True
+                link.version = None
+                link.changed = {}
+                link.is_failing = True
                 begun = link.progress.begun
                 if type(error) is Unavailable and not await self._context.is_reachable(node):
                     self._directory.forget(node)
@@ -150,7 +152,8 @@ class DirectoryGossip:
             wants_all=not self._directory.knows(node),
             metadata_version=self._metadata_version,
         )
-        link.version, link.changed = self._directory.version, {}
+        link.version = self._directory.version
+        link.changed = {}
         reply = await self._context.forward(node, TELL, request.SerializeToString(), TELL_MS)
         response = amqp_pb2.TellQueuesResponse.FromString(reply)
         if response.HasField("facts"):
@@ -168,7 +171,8 @@ class DirectoryGossip:
 
     async def answer(self, data: bytes) -> bytes:
         """Merge a peer's update, and return the response. This can raise DecodeError."""
-        request, cluster = amqp_pb2.TellQueuesRequest.FromString(data), self._context.cluster
+        request = amqp_pb2.TellQueuesRequest.FromString(data)
+        cluster = self._context.cluster
         is_merged = self._merge(request.facts)
         link = self._links.get(NodeId(request.facts.node))
         if link is not None and link.is_failing:
@@ -183,7 +187,8 @@ class DirectoryGossip:
         return amqp_pb2.TellQueuesResponse(wants_all=not is_merged, facts=facts).SerializeToString()
 
     def _merge(self, received: amqp_pb2.QueueFacts) -> bool:
-        node, since = NodeId(received.node), received.since if received.HasField("since") else None
+        node = NodeId(received.node)
+        since = received.since if received.HasField("since") else None
         facts = (((fact.kind, fact.queue, fact.detail), fact.value) for fact in received.facts)
         if not self._directory.merge(node, received.incarnation, since, received.version, facts):
             return False

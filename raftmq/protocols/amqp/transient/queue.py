@@ -123,7 +123,8 @@ class MemoryQueue(Queue):
 
     def sample(self) -> tuple[Backlog, int]:
         """Return the sample by which the queue's progress is judged, and the age of its oldest message in ms."""
-        given, ready = self.declared.arguments, [message for _, message in self._ready[:INSPECTED]]
+        given = self.declared.arguments
+        ready = [message for _, message in self._ready[:INSPECTED]]
         will_expire = not ready or ready[0].place.expires_s < inf
         wait_ms = given.get("x-alert-after", Promise().wait_ms)
         promise = Promise(wait_ms, forwards_expired="x-dead-letter-exchange" in given and will_expire)
@@ -308,7 +309,9 @@ class MemoryQueue(Queue):
         return self._clear()
 
     def _clear(self) -> int:
-        ready, self._ready, self._ready_bytes = self._ready, [], 0
+        ready = self._ready
+        self._ready = []
+        self._ready_bytes = 0
         self._context.bytes_in_memory -= sum(_size(message) for _, message in ready)
         return len(ready)
 

@@ -19,7 +19,8 @@ from raftmq.protocols.amqp.shared_state import AmqpContext
 from raftmq.protocols.amqp.transient.cluster_registry import Home
 from raftmq.protocols.amqp.wire.message_envelope import Envelope
 
-PUT, CALL = "raftmq.amqp/Put", "raftmq.amqp/Call"
+PUT = "raftmq.amqp/Put"
+CALL = "raftmq.amqp/Call"
 CALL_MS = 5_000
 
 

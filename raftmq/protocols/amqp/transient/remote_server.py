@@ -87,17 +87,20 @@ class _RemoteConsumer:
         self.priority = demand.priority
 
     def cancelled(self) -> None:
-        self.is_consumer, self._credit = False, 0
+        self.is_consumer = False
+        self._credit = 0
         self._delivered.set()
 
     async def receive(self, attempt: str, count: int, wait_ms: int) -> list[Message]:
         if attempt != self._attempt:
-            self._attempt, self._taken = attempt, []
+            self._attempt = attempt
+            self._taken = []
         taken = self._taken
         if taken:  # the response was lost
             return [message for message in taken if message.token in self.held]
         if not wait_ms:
-            self._credit, self._credit_bytes = count, BATCH_BYTES
+            self._credit = count
+            self._credit_bytes = BATCH_BYTES
             if self.is_consumer:  # in its turn
                 self._resume()
                 self.queue.feed()
@@ -107,7 +110,8 @@ class _RemoteConsumer:
             return taken
         self._delivered.set()
         delivered = self._delivered = asyncio.Event()
-        self._credit, self._credit_bytes = count, BATCH_BYTES
+        self._credit = count
+        self._credit_bytes = BATCH_BYTES
         if not self.is_consumer:
             self.is_consumer = True
             self.queue.remote_consumers += 1
@@ -147,12 +151,14 @@ class RemoteQueueServer:
         if self._context.is_memory_full:
             raise MemoryPressure(f"node {self._context.cluster.node_id} has no memory left for transient queues")
         response = amqp_pb2.PutMessagesResponse()
-        envelope, whole = NO_ENVELOPE, None
+        envelope = NO_ENVELOPE
+        whole = None
         for position, message in enumerate(amqp_pb2.PutMessagesRequest.FromString(data).messages):
             if message.envelope != whole:
                 whole = message.envelope
                 envelope = Envelope.parse(whole)
-            receipt, body = Receipt(lambda _: None), message.body
+            receipt = Receipt(lambda _: None)
+            body = message.body
             for key in message.queues:
                 queue = self._queues.in_memory.get(key)
                 if queue is not None and queue.vhost_incarnation == message.vhost_incarnation:

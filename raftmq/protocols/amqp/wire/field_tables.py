@@ -54,7 +54,8 @@ def entries_of(table: bytes) -> Entries:
     """Split an encoded AMQP field table, given without its length prefix, into names and encoded values. If a name is
     repeated, the last value wins.
     """
-    entries, at = {}, 0
+    entries = {}
+    at = 0
     while at < len(table):
         name, begin = read_short(table, at)
         at = _end_of_value(table, begin)
@@ -92,9 +93,11 @@ def value_of(written: bytes, depth: int = 0) -> Any:
 
 def items_of(written: bytes) -> list[bytes]:
     """Split an encoded array into its encoded items."""
-    items, at = [], 5
+    items = []
+    at = 5
     while at < len(written):
-        begin, at = at, _end_of_value(written, at)
+        begin = at
+        at = _end_of_value(written, at)
         items.append(written[begin:at])
     return items
 

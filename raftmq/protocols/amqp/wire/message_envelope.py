@@ -14,7 +14,8 @@ from raftmq.protocols.amqp.wire import field_tables
 from raftmq.protocols.amqp.wire.errors import malformed, precondition_failed
 from raftmq.protocols.amqp.wire.field_tables import Entries, Table
 
-_SHORT, _TABLE = 0, -1
+_SHORT = 0
+_TABLE = -1
 _PROPERTIES = (
     ("content_type", _SHORT), ("content_encoding", _SHORT), ("headers", _TABLE), ("delivery_mode", 1), ("priority", 1),
     ("correlation_id", _SHORT), ("reply_to", _SHORT), ("expiration", _SHORT), ("message_id", _SHORT), ("timestamp", 8),
@@ -38,7 +39,8 @@ def _present(flags: int) -> tuple[tuple[str, int], ...]:
 
 def read_properties(written: bytes) -> Properties:
     """Split the encoded properties of a message. Raise AmqpError if they do not match their flags."""
-    flags, at = int.from_bytes(written[:2], "big"), 2
+    flags = int.from_bytes(written[:2], "big")
+    at = 2
     found: Properties = {}
     for name, size in _present(flags):
         if size == _SHORT:
@@ -65,7 +67,8 @@ def _ttl_ms(expiration: bytes) -> int:
 
 
 def write_properties(properties: Mapping[str, bytes]) -> bytes:
-    flags, parts = 0, []
+    flags = 0
+    parts = []
     for flag, name, size in _FLAGGED:
         if (value := properties.get(name)) is not None:
             flags |= flag

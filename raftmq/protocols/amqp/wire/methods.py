@@ -19,7 +19,10 @@ from raftmq.protocols.amqp.wire import field_tables as fields
 from raftmq.protocols.amqp.wire.errors import AmqpError, Code, malformed
 
 PROTOCOL = b"AMQP\0\0\x09\x01"
-METHOD, HEADER, BODY, HEARTBEAT = 1, 2, 3, 8
+METHOD = 1
+HEADER = 2
+BODY = 3
+HEARTBEAT = 8
 FRAME_END = 0xCE
 FRAME_HEAD = struct.Struct(">BHI")
 FRAME_OVERHEAD = FRAME_HEAD.size + 1
@@ -117,7 +120,8 @@ def _methods() -> Iterator[Method]:
     for line in _DEFINITIONS.strip().splitlines():
         word, number, *listed = line.split()
         if not line.startswith(" "):
-            group, group_number = word, int(number)
+            group = word
+            group_number = int(number)
             continue
         described = tuple((field[:-2], field[-1]) for field in listed)
         yield Method(f"{group}.{word}", struct.pack(">HH", group_number, int(number)), described)
@@ -133,7 +137,8 @@ def decode(payload: bytes) -> tuple[str, SimpleNamespace]:
     if method is None:
         raise AmqpError(Code.NOT_IMPLEMENTED, f"unknown AMQP class and method id 0x{payload[:4].hex()}")
     values: dict[str, Any] = {}
-    at, bit = 4, 0
+    at = 4
+    bit = 0
     try:
         for name, kind in method.fields:
             if kind == "b":  # consecutive bits share a byte
@@ -162,7 +167,8 @@ def _read(kind: str, payload: bytes, at: int) -> tuple[Any, int]:
 def encode(method_name: str, /, **values: Any) -> bytes:
     """Encode the payload of a method. Omitted fields are zero or empty."""
     method = METHODS[method_name]
-    payload, bit = bytearray(method.code), 0
+    payload = bytearray(method.code)
+    bit = 0
     for name, kind in method.fields:
         value: Any = values.get(name)
         if kind == "b":

@@ -96,10 +96,13 @@ def bindings_of(rule: Rule) -> Iterator[AclBinding]:
     """
     if rule.resource not in _RESOURCE_TYPES:
         return
-    name, pattern = CLUSTER_NAME if rule.resource is Resource.CLUSTER else rule.name, PatternType.LITERAL
+    name = CLUSTER_NAME if rule.resource is Resource.CLUSTER else rule.name
+    pattern = PatternType.LITERAL
     if name != ANY_NAME and name.endswith(ANY_NAME):
-        name, pattern = name.removesuffix(ANY_NAME), PatternType.PREFIXED
-    resource, principal = _RESOURCE_TYPES[rule.resource], USER_PREFIX + rule.user
+        name = name.removesuffix(ANY_NAME)
+        pattern = PatternType.PREFIXED
+    resource = _RESOURCE_TYPES[rule.resource]
+    principal = USER_PREFIX + rule.user
     for permission, granted in ((PermissionType.ALLOW, rule.allow), (PermissionType.DENY, rule.deny)):
         for operation, mask in _OPERATIONS[rule.resource].items():
             if granted & mask == mask:
@@ -157,7 +160,8 @@ def rule_of(binding: AclBinding) -> Rule:
 
 
 def _rule_name(binding: AclBinding) -> str:
-    name, is_literal = binding.resource_name, binding.pattern_type == PatternType.LITERAL
+    name = binding.resource_name
+    is_literal = binding.pattern_type == PatternType.LITERAL
     if not is_literal and binding.pattern_type != PatternType.PREFIXED:
         raise InvalidArgument("the pattern type must be literal or prefixed")
     if binding.resource_type == ResourceType.CLUSTER:

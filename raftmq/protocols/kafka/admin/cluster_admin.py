@@ -44,7 +44,8 @@ class AdminHandlers:
         within_ms = min(max(request.timeout_ms, 1_000), DELETE_WAIT_MAX_MS)
 
         async def delete(topic: str, partition: request_types.DeleteRecordsTopicPartition) -> Response:
-            index, before = partition.partition_index, partition.offset
+            index = partition.partition_index
+            before = partition.offset
             response: dict[str, Any] = {"partition_index": index, "low_watermark": -1}
             if before < END:
                 return response | {"error_code": ErrorCode.OFFSET_OUT_OF_RANGE}

@@ -38,7 +38,8 @@ class StoredConfig(NamedTuple):
 
 
 LONG_MAX = 2**63 - 1
-TIMESTAMP_TYPE, LOG_APPEND_TIME = "message.timestamp.type", "LogAppendTime"
+TIMESTAMP_TYPE = "message.timestamp.type"
+LOG_APPEND_TIME = "LogAppendTime"
 TIMESTAMP_AHEAD = "message.timestamp.after.max.ms"
 
 

@@ -66,7 +66,8 @@ class ConfigHandlers:
             return config if request.include_documentation else config | {"documentation": None}
 
         async def describe(resource: request_types.DescribeConfigsResource) -> Response:
-            wanted, configs = resource.configuration_keys, await self._configs_of(resource, session)
+            wanted = resource.configuration_keys
+            configs = await self._configs_of(resource, session)
             return {"configs": [shown(config) for config in configs if not wanted or config["name"] in wanted]}
 
         return {"results": await _respond_each(request.resources, describe)}
@@ -128,7 +129,8 @@ def _changed(config: request_types.IncrementalAlterConfigsResourceConfig, presen
         return config.value if operation == ConfigOperation.SET else None
     if operation not in (ConfigOperation.APPEND, ConfigOperation.SUBTRACT) or not topic_configs.is_list(config.name):
         raise InvalidArgument(f"unsupported operation on {config.name}: use SET, or DELETE to restore the default")
-    items, named = topic_configs.list_items(present), topic_configs.list_items(config.value or "")
+    items = topic_configs.list_items(present)
+    named = topic_configs.list_items(config.value or "")
     if operation == ConfigOperation.APPEND:
         return ",".join(dict.fromkeys([*items, *named]))
     return ",".join(item for item in items if item not in named)

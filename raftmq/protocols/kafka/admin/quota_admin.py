@@ -25,7 +25,8 @@ from raftmq.v1 import admin_pb2
 if TYPE_CHECKING:
     from raftmq.protocols.kafka.wire import request_types
 
-USER, CLIENT_ID = "user", "client-id"
+USER = "user"
+CLIENT_ID = "client-id"
 MATCH_NAME, MATCH_DEFAULT = 0, 1
 """The match types of a filter. Any other type matches all names."""
 RATES = {"producer_byte_rate": "produce_bytes_per_s", "consumer_byte_rate": "fetch_bytes_per_s"}
@@ -45,12 +46,15 @@ class QuotaHandlers:
             quotas = await self._quotas(session)
         except RaftmqError as error:
             return admin_error(error)
-        types, filters = _entity_types(session), request.components or ()
+        types = _entity_types(session)
+        filters = request.components or ()
         if not filters:
-            entity_type, names = types[0], [] if request.strict else list(quotas)
+            entity_type = types[0]
+            names = [] if request.strict else list(quotas)
         elif len(filters) == 1 and filters[0].entity_type in types:
             by_match_type = {MATCH_NAME: [filters[0].match or ""], MATCH_DEFAULT: [DEFAULT]}
-            entity_type, names = filters[0].entity_type, by_match_type.get(filters[0].match_type, list(quotas))
+            entity_type = filters[0].entity_type
+            names = by_match_type.get(filters[0].match_type, list(quotas))
         else:
             return {"entries": []}
         entries = [

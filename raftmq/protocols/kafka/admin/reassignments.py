@@ -106,7 +106,8 @@ async def _move(
     topic: str, partition: PartitionRecord, nodes: Sequence[int], session: Session, *, may_resize: bool
 ) -> Response:
     """Start reassigning a partition's replicas to `nodes`, unless they are already there or are being moved there."""
-    wanted, present = set(nodes), {int(replica.node) for replica in partition.replicas}
+    wanted = set(nodes)
+    present = {int(replica.node) for replica in partition.replicas}
     if len(wanted) < len(nodes) or min(wanted, default=0) < 1:
         return _error(ErrorCode.INVALID_REPLICA_ASSIGNMENT, "the replicas must be distinct node ids")
     if wanted == {replica.node for replica in partition.replicas_after}:

@@ -39,10 +39,15 @@ from raftmq.protocols.kafka.session import Session
 from raftmq.settings import TOPIC_SETTINGS
 from raftmq.v1 import admin_pb2, broker_pb2
 
-MIN_IN_SYNC, CLEANUP, DIRTY_RATIO = "min.insync.replicas", "cleanup.policy", "min.cleanable.dirty.ratio"
-LONGEST_LAG, BATCH_BYTES = "max.compaction.lag.ms", "max.message.bytes"
-RETENTION_MS, RETENTION_BYTES = "retention.ms", "retention.bytes"
-TIERED, LOCAL_MS = "remote.storage.enable", "local.retention.ms"
+MIN_IN_SYNC = "min.insync.replicas"
+CLEANUP = "cleanup.policy"
+DIRTY_RATIO = "min.cleanable.dirty.ratio"
+LONGEST_LAG = "max.compaction.lag.ms"
+BATCH_BYTES = "max.message.bytes"
+RETENTION_MS = "retention.ms"
+RETENTION_BYTES = "retention.bytes"
+TIERED = "remote.storage.enable"
+LOCAL_MS = "local.retention.ms"
 LOCAL_RETENTION = (LOCAL_MS, "local.retention.bytes")
 NAMES = {
     RETENTION_MS: "retention_ms",
@@ -118,7 +123,8 @@ def read(configs: Iterable[tuple[str, str | None]], replicas: int, before: str =
     `replicas` is the replication factor, and `before` the topic's current `kafka_settings`. An unsupported config
     raises InvalidArgument, which names it.
     """
-    wanted, stored = dict(configs), dict(kept(before))
+    wanted = dict(configs)
+    stored = dict(kept(before))
     if (policy := wanted.get(CLEANUP)) is not None and _policy(policy) != "delete":
         for name in OF_COMPACTION:
             if name in stored and not _is_default(name, _value(name, stored[name], replicas)):
@@ -276,7 +282,8 @@ def describe(topic: broker_pb2.TopicInfo, policy: TopicPolicy = _DEFAULT_POLICY)
         setting = _setting(name)
         value = settings.get(setting.name, setting.default)
         if name in stored and _matches_setting(name, stored[name], value, topic):
-            text, is_own = stored[name], True
+            text = stored[name]
+            is_own = True
         else:
             text = _text(name, value) if name in NAMES else setting.text(value)
             is_own = value not in (setting.default, getattr(policy, setting.name, None))

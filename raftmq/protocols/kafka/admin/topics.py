@@ -218,7 +218,8 @@ def _creation(topic: request_types.CreateTopicsTopic) -> admin_pb2.CreateTopicRe
     and replica assignment. This can raise InvalidArgument.
     """
     if not topic.assignments:
-        partitions, replicas = max(topic.num_partitions, 0), max(topic.replication_factor, 0)
+        partitions = max(topic.num_partitions, 0)
+        replicas = max(topic.replication_factor, 0)
         return admin_pb2.CreateTopicRequest(name=topic.name, partitions=partitions, replication_factor=replicas)
     ordered = sorted(topic.assignments, key=lambda assignment: assignment.partition_index)
     if [assignment.partition_index for assignment in ordered] != list(range(len(ordered))):

@@ -59,7 +59,8 @@ async def encode_paced(fetched: Fetched, max_bytes: int, memory: Reservation, *,
     """
     encoded: list[Pieces] = []
     stored = sum(len(row.payload) for row in fetched.batches)
-    converted, waited_s = 0, 0.0
+    converted = 0
+    waited_s = 0.0
     memory.resize(stored)
     for row, header in _with_headers(fetched.batches):
         if must_pause():

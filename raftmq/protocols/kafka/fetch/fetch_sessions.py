@@ -23,7 +23,8 @@ from raftmq.protocols.kafka.wire.errors import ErrorCode
 if TYPE_CHECKING:
     from raftmq.protocols.kafka.wire import request_types
 
-INITIAL_EPOCH, FINAL_EPOCH = 0, -1
+INITIAL_EPOCH = 0
+FINAL_EPOCH = -1
 INT32_MAX = 2**31 - 1
 SESSIONS_MAX = 10_000
 BYTES_MAX = 64 * 1024 * 1024
@@ -83,7 +84,8 @@ def update(partitions: Partitions, request: request_types.Fetch) -> int:
             if (partition := partitions.get(key)) is None:
                 partition = partitions[key] = FetchPartition(*key)
                 added += PARTITION_BYTES + len(name)
-            partition.fetch_offset, partition.max_bytes = wanted.fetch_offset, wanted.partition_max_bytes
+            partition.fetch_offset = wanted.fetch_offset
+            partition.max_bytes = wanted.partition_max_bytes
     return added
 
 
@@ -152,7 +154,8 @@ class FetchSessions:
             return ErrorCode.FETCH_SESSION_ID_NOT_FOUND
         if request.session_epoch != session.epoch:
             return ErrorCode.INVALID_FETCH_SESSION_EPOCH
-        session.epoch, session.used_s = session.epoch % INT32_MAX + 1, now_s
+        session.epoch = session.epoch % INT32_MAX + 1
+        session.used_s = now_s
         self._sessions.move_to_end(session.id)
         if request.topics or request.forgotten_topics_data:
             growth = update(session.partitions, request) - _forget(session.partitions, request)
@@ -182,7 +185,8 @@ class FetchSessions:
         """Evict sessions in favour of one with this many partitions, if that frees enough. Return whether it fits."""
         budget = self._budget
         bytes_max = min(BYTES_MAX, budget.allowed // BUDGET_SHARE)
-        slots, size = len(self._sessions) + slots - SESSIONS_MAX, self.bytes + size - bytes_max
+        slots = len(self._sessions) + slots - SESSIONS_MAX
+        size = self.bytes + size - bytes_max
         evicted: list[FetchSession] = []
         for other in islice(self._sessions.values(), CANDIDATES):
             if slots <= 0 and size <= 0:
@@ -190,7 +194,8 @@ class FetchSessions:
             is_outranked = now_s - other.created_s > EVICTION_S and len(other.partitions) < partitions
             if is_outranked or now_s - other.used_s > EVICTION_S:
                 evicted.append(other)
-                slots, size = slots - 1, size - other.bytes
+                slots = slots - 1
+                size = size - other.bytes
         if slots > 0 or size > 0:
             return False
         for other in evicted:

@@ -78,7 +78,8 @@ class FetchHandler:
     async def fetch(self, request: request_types.Fetch, _version: int, session: Session) -> Response:
         if is_metered := session.is_metered:
             await session.charge_request(_FETCH, 0)
-        now_s, cached = asyncio.get_running_loop().time(), session.fetch_session
+        now_s = asyncio.get_running_loop().time()
+        cached = session.fetch_session
         if request.session_epoch in (INITIAL_EPOCH, FINAL_EPOCH):
             partitions, cached = self._begin_full(request, session, now_s)
         elif cached is None:
@@ -97,7 +98,8 @@ class FetchHandler:
         self, request: request_types.Fetch, session: Session, now_s: float
     ) -> tuple[Partitions, FetchSession | None]:
         """Return the partitions of a full fetch, and its new fetch session if it gets one."""
-        wants_session, former = request.session_epoch == INITIAL_EPOCH, session.fetch_session
+        wants_session = request.session_epoch == INITIAL_EPOCH
+        former = session.fetch_session
         if former is not None and (wants_session or former.id == request.session_id):
             former.close()
         partitions: Partitions = {}
@@ -125,8 +127,10 @@ class _Records:
     def add(self, readout: Readout, max_bytes: int, left: int) -> None:
         """Add the first batch of `readout`, and the following ones while they fit in `max_bytes` as stored, and in the
         `left` bytes of the response as encoded."""
-        fetched, pieces = readout.fetched, self.pieces
-        begin, next_offset = len(pieces), fetched.next_offset
+        fetched = readout.fetched
+        pieces = self.pieces
+        begin = len(pieces)
+        next_offset = fetched.next_offset
         for number, row in enumerate(fetched.batches):
             max_bytes -= len(row.header) + len(row.payload)
             left -= sum(map(len, readout.encoded[number]))
@@ -185,10 +189,13 @@ class _Fetch:
 
     async def run(self, timers: SharedTimers) -> list[Response]:
         """Return the responses by topic. A partition is left out if its session has reported all there is to say."""
-        session, image = self._session, self._view.image
+        session = self._session
+        image = self._view.image
         readable = self._resolve()
         topics = [name for name, topic in self._topics.items() if isinstance(topic, TopicRecord)]
-        readers, activity, delivered = session.calls.readers, session.activity, 0
+        readers = session.calls.readers
+        activity = session.activity
+        delivered = 0
         for name in topics:
             readers.came(name)
         try:
@@ -222,9 +229,11 @@ class _Fetch:
 
     def _resolve(self) -> list[FetchPartition]:
         """Return the partitions that exist and that the client may read. The others get their errors."""
-        readable, topics = [], self._topics
+        readable = []
+        topics = self._topics
         for partition in self._partitions.values():
-            partition.error, partition.offsets = ErrorCode.NONE, None
+            partition.error = ErrorCode.NONE
+            partition.offsets = None
             if (topic := topics.get(partition.topic)) is None:
                 topic = topics[partition.topic] = self._find_topic(partition.topic)
             if isinstance(topic, RaftmqError):
@@ -284,12 +293,14 @@ class _Fetch:
             self._read(partition, offset, is_in_log=offset < end)
 
     def _read(self, partition: FetchPartition, offset: Offset, *, is_in_log: bool) -> None:
-        records, left = self._records.get(partition), self._max_bytes - self.size
+        records = self._records.get(partition)
+        left = self._max_bytes - self.size
         room = min(partition.max_bytes - (0 if records is None else records.size), left)
         if is_in_log and (left <= 0 or (records is not None and room <= 0)):
             self._is_due = True
             return
-        room, reads = max(room, 1), self._session.reads
+        room = max(room, 1)
+        reads = self._session.reads
         key = ReadKey(partition.group, offset, self._sight, is_in_log)
         try:
             if (read := reads.get(key)) is None:
@@ -315,7 +326,8 @@ class _Fetch:
         Only the first batch of a whole response may exceed its limit (KIP-74).
         """
         if self.size and found.encoded and self.size + sum(map(len, found.encoded[0])) > self._max_bytes:
-            self._max_bytes, self._is_due = self.size, True
+            self._max_bytes = self.size
+            self._is_due = True
             return False
         return True
 
@@ -331,7 +343,8 @@ class _Fetch:
             self._encoder = self._encoder or Encoder()
             if (found := self._encoder.encode(cached, by_log=by_log)) is not None:
                 return found
-        reads, memory = self._session.reads, Reservation(self._local.budget, Purpose.RESPONSES)
+        reads = self._session.reads
+        memory = Reservation(self._local.budget, Purpose.RESPONSES)
         is_promised = self._expected and self.size + sum(self._expected.values()) >= self._max_bytes
         if is_promised or not reads.admit(room, memory):
             self._queued.append(partition)
@@ -377,7 +390,8 @@ class _Fetch:
         return ceil((self._began_s + self._wait_s) / step_s) * step_s
 
     async def _wait(self, deadline: float, timers: SharedTimers) -> None:
-        loop, authorizer = asyncio.get_running_loop(), self._session.calls.authorizer
+        loop = asyncio.get_running_loop()
+        authorizer = self._session.calls.authorizer
         if authorizer is not None:
             authorizer.on_rules_changed[self._rules_changed] = None
         try:
@@ -414,7 +428,8 @@ class _Fetch:
         self._idle.clear()
 
     def _look_at_changes(self) -> None:
-        changed, self._changed = self._changed, []
+        changed = self._changed
+        self._changed = []
         for partition in changed:
             self._watches.pop(partition, None)
             self._expected.pop(partition, None)
@@ -422,7 +437,8 @@ class _Fetch:
                 read.notify = None
             if not partition.error:
                 self._look(partition)
-        queued, self._queued = self._queued, []
+        queued = self._queued
+        self._queued = []
         for position, partition in enumerate(queued):
             if self._queued:  # no more reads can start
                 self._queued += queued[position:]
@@ -456,7 +472,8 @@ class _Fetch:
     def _responses(self) -> list[Response]:
         by_topic: dict[str, list[Response]] = {}
         for partition in self._partitions.values():
-            offsets, records = None if partition.error else partition.offsets, self._records.get(partition)
+            offsets = None if partition.error else partition.offsets
+            records = self._records.get(partition)
             if offsets is not None and offsets == partition.reported and records is None:
                 continue
             partition.reported = offsets

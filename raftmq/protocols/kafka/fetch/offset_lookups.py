@@ -43,7 +43,8 @@ class OffsetLookups:
         is_committed = request.isolation_level == READ_COMMITTED
 
         async def lookup(topic: str, partition: request_types.ListOffsetsTopicPartition) -> Response:
-            index, at = partition.partition_index, partition.timestamp
+            index = partition.partition_index
+            at = partition.timestamp
             if at < NEWEST:
                 return {"partition_index": index, "error_code": ErrorCode.UNSUPPORTED_VERSION}
             try:
@@ -80,7 +81,8 @@ class OffsetLookups:
                 )
             ).batches
 
-        start, end = Offset(bounds.log_start_offset), Offset(bounds.high_watermark)
+        start = Offset(bounds.log_start_offset)
+        end = Offset(bounds.high_watermark)
         try:
             async with asyncio.timeout(CALL_MS / 1000):
                 if at_ms == NEWEST and not by_log:
@@ -88,7 +90,8 @@ class OffsetLookups:
                 if at_ms == NEWEST:
                     last = await last_batch(read, start, end)
                     at_ms = 0 if last is None else last.wall_ms
-                index, ahead_ms = self._indexes.of(group), timestamp_ahead_ms(found.settings.kafka_settings)
+                index = self._indexes.of(group)
+                ahead_ms = timestamp_ahead_ms(found.settings.kafka_settings)
                 return await first_since(read, start, end, at_ms, by_log=by_log, index=index, ahead_ms=ahead_ms)
         except TimeoutError:
             raise DeadlineExceeded("the search for an offset by timestamp timed out") from None

@@ -69,7 +69,8 @@ class TimeIndex:
         """Add a scanned offset range and its highest timestamp to the index, except for the parts that are already
         covered.
         """
-        spans, begin = self._spans, span.begin
+        spans = self._spans
+        begin = span.begin
         while begin < span.end:
             at = bisect_right(spans, begin, key=_BEGIN)
             if at and spans[at - 1].end > begin:
@@ -155,13 +156,17 @@ async def last_batch(read: Read, start: Offset, end: Offset) -> BatchRow | None:
 
     This takes one read, or a binary search if log compaction has removed the records at the end.
     """
-    found, low, high, middle = None, start, end, Offset(end - 1)
+    found = None
+    low = start
+    high = end
+    middle = Offset(end - 1)
     while low < high:
         batch = next(iter(await read(middle, 1)), None)
         if batch is None:
             high = middle
         else:
-            found, low = batch, batch.next_offset
+            found = batch
+            low = batch.next_offset
         middle = Offset((low + high) // 2)
     return found
 
@@ -197,7 +202,8 @@ class NewestRecords:
         while known.scanned_until < end and (batches := await read(known.scanned_until, AT_ONCE_BYTES)):
             for batch in batches:
                 if (time_ms := _latest_ms(batch)) > known.time_ms:
-                    known.begin, known.time_ms = max(batch.base_offset, start), time_ms
+                    known.begin = max(batch.base_offset, start)
+                    known.time_ms = time_ms
                 known.scanned_until = batch.next_offset
         if known.begin < 0:
             return None

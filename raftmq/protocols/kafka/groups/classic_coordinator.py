@@ -156,7 +156,8 @@ class GroupHandlers:
         """
         if self._coordinators.image.cluster_version < KAFKA:
             return
-        members, known = to_log(group), self._coordinators.known(name)
+        members = to_log(group)
+        known = self._coordinators.known(name)
         if members != (None if known is None else known.classic):
             await self._coordinators.change(name, SetClassic(members))
 

@@ -280,7 +280,8 @@ class ClassicGroup:
         members = [member if other is known else other for other in self.members.values()]
         if _chosen_protocol(members) != self.protocol:
             return False
-        before, after = known.protocols[self.protocol], member.protocols[self.protocol]
+        before = known.protocols[self.protocol]
+        after = member.protocols[self.protocol]
         return self.protocol_type != CONSUMER_PROTOCOL or have_same_topics(before, after)
 
     def _replace(self, known: ClassicMember, member: ClassicMember) -> None:
@@ -332,14 +333,17 @@ class ClassicGroup:
             del self.members[member.member_id]
         self.generation += 1
         if not self.members:
-            self.state, self.leader = State.EMPTY, ""
+            self.state = State.EMPTY
+            self.leader = ""
             return
         self.state = State.SYNCING
         if self.leader not in self.members:
             self.leader = next(iter(self.members))
         self.protocol = _chosen_protocol(self.members.values())
         for member in self.members.values():
-            response, member.joined, member.last_seen_at = member.joined, None, now
+            response = member.joined
+            member.joined = None
+            member.last_seen_at = now
             if response is not None and not response.done():
                 response.set_result(self._joined(member, as_leader=True))
 

@@ -157,7 +157,8 @@ class MemberHandlers:
         replace its successor.
         """
         known = self._clients.get((request.group_id, member_id), _Client("", "", (), "", 0.0))
-        names, pattern = request.subscribed_topic_names, request.subscribed_topic_regex
+        names = request.subscribed_topic_names
+        pattern = request.subscribed_topic_regex
         client = _Client(
             session.host,
             request.instance_id or known.instance_id,

@@ -69,11 +69,17 @@ class GroupToolHandlers:
     def _listing(self, listed: groups_pb2.GroupListing) -> Response:
         classic = self._classic.loaded(GroupName(listed.group))  # the broker has listed it for this client
         if classic is not None and classic.members:
-            state, protocol_type, kind = classic.state, classic.protocol_type, "classic"
+            state = classic.state
+            protocol_type = classic.protocol_type
+            kind = "classic"
         elif listed.members:
-            state, protocol_type, kind = State.STABLE, CONSUMER_PROTOCOL, "consumer"
+            state = State.STABLE
+            protocol_type = CONSUMER_PROTOCOL
+            kind = "consumer"
         else:
-            state, protocol_type, kind = State.EMPTY, CONSUMER_PROTOCOL, "classic"
+            state = State.EMPTY
+            protocol_type = CONSUMER_PROTOCOL
+            kind = "classic"
         return {
             "group_id": listed.group,
             "protocol_type": protocol_type,

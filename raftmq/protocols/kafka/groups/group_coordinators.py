@@ -78,7 +78,8 @@ class GroupCoordinators:
         """Wait until this node knows a coordinator of the consumer group that can serve, but no longer than it takes a
         node to find out that it is cut off.
         """
-        at, replicas = self.group_id(name), self._view.replicas
+        at = self.group_id(name)
+        replicas = self._view.replicas
         if at is None or replicas.leads(at):
             return
         timeouts = replicas.adaptive_timeout

@@ -151,7 +151,8 @@ class OffsetHandlers:
                     codes[topic, number] = ErrorCode.NONE
                 else:
                     codes[topic, number] = ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
-        group, generation = self._coordinators.known(name), 0
+        group = self._coordinators.known(name)
+        generation = 0
         if group is not None and commit.member_id:
             group.expect_owner(commit.member_id, commit.member_epoch, keys)
             generation = group.generation if self._coordinators.image.cluster_version >= OFFSETS_LEFT else 0
@@ -209,7 +210,9 @@ class OffsetHandlers:
         clients would pass an error on to the application. But it cannot move an offset backwards, because the client
         may have given it up, and sent newer ones to the new coordinator.
         """
-        is_member, is_classic, is_here = request.generation_id >= 0 or bool(request.member_id), True, True
+        is_member = request.generation_id >= 0 or bool(request.member_id)
+        is_classic = True
+        is_here = True
         in_transaction = commit.HasField("transaction")
         is_logged = self._coordinators.image.cluster_version >= KAFKA
         try:

@@ -51,7 +51,8 @@ if TYPE_CHECKING:
 
 ACKS = {-1: Acks.ALL, 0: Acks.NONE, 1: Acks.LEADER}
 ACKS_WAIT_MAX_MS = 120_000
-FEW, FEW_BYTES = 16, 16 * 1024
+FEW = 16
+FEW_BYTES = 16 * 1024
 AT_ONCE = 1_000
 """The number of a request's batches that are in flight together."""
 _BACKPRESSURE = (ErrorCode.NOT_ENOUGH_REPLICAS, ErrorCode.POLICY_VIOLATION)
@@ -191,9 +192,11 @@ class ProduceHandler:
         A few records without a producer id are passed as records, so that they can share a log entry and an fsync with
         others. The topic's size limit applies to the batch as it was sent, so they must be small in both forms.
         """
-        header, image = batch.header, self._view.image
+        header = batch.header
+        image = self._view.image
         if header.count <= FEW and not header.producer_id and not header.flags:
-            topic, payload = image.topics.get(name), batch.records
+            topic = image.topics.get(name)
+            payload = batch.records
             small_bytes = FEW_BYTES if topic is None else min(FEW_BYTES, topic.settings.max_batch_bytes - HEADER_BYTES)
             if kafka_batch.length(payload) <= small_bytes:
                 records = list(open_records(header, payload))

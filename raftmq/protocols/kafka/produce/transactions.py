@@ -87,7 +87,8 @@ class TransactionHandlers:
     ) -> Response:
         """Add either all of the partitions to the transaction, or none."""
         enlist = transactions_pb2.EnlistRequest(transaction=transaction_of(request.transactional_id, request))
-        code, forbidden = ErrorCode.NONE, set[str]()
+        code = ErrorCode.NONE
+        forbidden = set[str]()
         for topic in request.topics or ():
             enlist.partitions.extend(
                 transactions_pb2.TransactionPartition(topic=topic.name, partition=partition)

@@ -45,7 +45,8 @@ def offsets_by_type(
     highest = AcknowledgeType.RENEW if may_renew else AcknowledgeType.REJECT
     end = 0
     for batch in batches:
-        types, count = batch.acknowledge_types or (), batch.last_offset - batch.first_offset + 1
+        types = batch.acknowledge_types or ()
+        count = batch.last_offset - batch.first_offset + 1
         if batch.first_offset < end or count < 1 or len(types) not in (1, count):
             raise GroupError(
                 ErrorCode.INVALID_REQUEST,
@@ -56,7 +57,8 @@ def offsets_by_type(
         end = batch.last_offset + 1
     found: dict[int, list[int]] = {}
     for batch in batches:
-        offsets, types = range(batch.first_offset, batch.last_offset + 1), batch.acknowledge_types
+        offsets = range(batch.first_offset, batch.last_offset + 1)
+        types = batch.acknowledge_types
         if not all(map(acquired.__contains__, offsets)):  # it stops at the first miss, however long the range is
             raise GroupError(
                 ErrorCode.INVALID_RECORD_STATE,
@@ -94,12 +96,15 @@ async def acknowledge(
     if kind == AcknowledgeType.RELEASE:
         method, request = release_call(group.settings)
     elif kind == AcknowledgeType.REJECT and (group.settings.at_end == "park" or group.settings.is_share):
-        method, request = rpc_methods.PARK, queue_pb2.ParkRequest(reason=REJECTED, error="the consumer rejected it")
+        method = rpc_methods.PARK
+        request = queue_pb2.ParkRequest(reason=REJECTED, error="the consumer rejected it")
     elif kind == AcknowledgeType.RENEW:
-        method, request = rpc_methods.EXTEND, queue_pb2.ExtendRequest(alone=True)
+        method = rpc_methods.EXTEND
+        request = queue_pb2.ExtendRequest(alone=True)
         request.lease.FromMilliseconds(group.settings.lease_ms)
     else:
-        method, request = rpc_methods.ACK, queue_pb2.AckRequest()
+        method = rpc_methods.ACK
+        request = queue_pb2.AckRequest()
     request.topic, request.group = topic, group.name
     request.tokens.extend(tokens)
     response = await session.call(method, request, CALL_MS, retry=True)

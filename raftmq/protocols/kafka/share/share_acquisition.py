@@ -49,7 +49,8 @@ class Acquisition:
 
     async def run(self, sources: Sequence[Source], records: int, size: int, wait_ms: int) -> None:
         """Lease up to `records` records of about `size` bytes, preferring the first of `sources`."""
-        shares, left = list[tuple[Source, int]](), records
+        shares = list[tuple[Source, int]]()
+        left = records
         for source in sources:
             if left > 0 and (ready := self._queues.ready(source.raft_group, source.queue_group)):
                 shares.append((source, min(ready, left)))
@@ -69,9 +70,12 @@ class Acquisition:
     async def _wait(self, sources: Sequence[Source], records: int, size: int, wait_ms: int) -> None:
         """Wait until a partition has delivered, or the calls have ended. The first partition always gets a call, which
         times the wait."""
-        loop, changed = asyncio.get_running_loop(), asyncio.Event()
+        loop = asyncio.get_running_loop()
+        changed = asyncio.Event()
         until_s = loop.time() + wait_ms / 1000
-        due, calls, watches = [sources[0]], list[asyncio.Task[None]](), list[tuple[GroupLeader, Callable[[], None]]]()
+        due = [sources[0]]
+        calls = list[asyncio.Task[None]]()
+        watches = list[tuple[GroupLeader, Callable[[], None]]]()
 
         def note(source: Source) -> None:
             due.append(source)
@@ -136,7 +140,8 @@ def encode(source: Source, messages: Mapping[int, queue_pb2.QueueMessage], leade
     """Return the records and the acquired ranges of a partition's response. `messages` are keyed by offset."""
     offsets = sorted(messages)
     ordered = [messages[offset] for offset in offsets]
-    counts, times = [message.attempt for message in ordered], [message.append_time_ms for message in ordered]
+    counts = [message.attempt for message in ordered]
+    times = [message.append_time_ms for message in ordered]
     by_log = has_time_of_append(source.topic.settings.kafka_settings)
     batches = [
         kafka_batch.write_records(

@@ -85,7 +85,8 @@ class ShareAdminHandlers:
 
     async def _offsets(self, group: request_types.DescribeShareGroupOffsetsGroup, session: Session) -> list[Response]:
         name = _describable(group.group_id, session)
-        present, known = self._store.queue_groups(name), self._store.image.topics
+        present = self._store.queue_groups(name)
+        known = self._store.image.topics
 
         def has_offset(topic: str, partition: int) -> bool:
             exists = topic in present and 0 <= partition < len(known[topic].partitions)

@@ -46,10 +46,13 @@ class Subscriptions:
     def assign(self, member_id: str, topics: Sequence[TopicRecord]) -> list[AssignedTopic]:
         """Return a member's partitions. `topics` are the existing ones that it subscribes to, sorted by name."""
         is_uniform = all(len(subscribers) == self._members for subscribers in self._subscribers.values())
-        total, first, assigned = sum(len(topic.partitions) for topic in topics), 0, []
+        total = sum(len(topic.partitions) for topic in topics)
+        first = 0
+        assigned = []
         for topic in topics:
             subscribers, count = self._subscribers[topic.name], len(topic.partitions)
-            members, rank = len(subscribers), bisect_left(subscribers, member_id)
+            members = len(subscribers)
+            rank = bisect_left(subscribers, member_id)
             sharing = -(-members // (total if is_uniform else count))
             # Each partition has `sharing` seats, which are dealt to the members in turn.
             dealt = first * sharing if is_uniform else topic.topic_id

@@ -28,7 +28,8 @@ from raftmq.v1 import queue_pb2
 _log = structlog.get_logger(__name__)
 
 STEPS = 24
-STEP_MS_MIN, STEP_MS_MAX = 1_000, 3_600_000
+STEP_MS_MIN = 1_000
+STEP_MS_MAX = 3_600_000
 
 
 class ShareGroupExpiry:
@@ -47,7 +48,8 @@ class ShareGroupExpiry:
         empty: dict[str, tuple[Term, int]] = {}
         while self._retention_ms:
             await asyncio.sleep(self._step_ms / 1000)
-            before, empty = empty, {}
+            before = empty
+            empty = {}
             image = self._store.image
             async for name in paced(sorted(image.share_groups) if image.cluster_version >= GROUP_KINDS else ()):
                 with suppress(GroupError, RaftmqError):  # it has members or another coordinator, or is unavailable
@@ -60,7 +62,9 @@ class ShareGroupExpiry:
 
     async def _age(self, name: str) -> None:
         """Account for one step in which the group had no members. The caller holds its lock, so that none can join."""
-        known, deliveries, is_needed = self._store.get(name), 0, False
+        known = self._store.get(name)
+        deliveries = 0
+        is_needed = False
         for topic, queue_group in self._store.queue_groups(name).items():
             if queue_group.settings.is_share:
                 request = queue_pb2.DescribeGroupRequest(topic=topic, group=name)

@@ -88,7 +88,8 @@ class ShareFetchHandlers:
         except (GroupError, RaftmqError) as error:
             return share_group_error(error)
         results: _Results = defaultdict(dict)
-        calls, is_metered = _unmetered(session), session.is_metered
+        calls = _unmetered(session)
+        is_metered = session.is_metered
         acknowledging = self._acknowledge_all(share, request, calls, results, "acknowledge_")
         if request.max_wait_ms <= 0 or not _only_accepts(request):  # otherwise they share a log entry with the lease
             await acknowledging
@@ -106,7 +107,8 @@ class ShareFetchHandlers:
     def _session(self, request: _Request, session: Session) -> ShareSession:
         check_name(request.group_id or "")
         check_member_id(request.member_id)
-        group, member_id = authorized_member(request.group_id or "", session), request.member_id or ""
+        group = authorized_member(request.group_id or "", session)
+        member_id = request.member_id or ""
         if request.share_session_epoch != OPEN:
             return self._sessions.resume(group, member_id, request.share_session_epoch, session)
         if _acknowledgements(request):
@@ -213,7 +215,8 @@ class ShareFetchHandlers:
         share.turn += 1
         first = share.turn % max(1, len(sources))
         room = self._sessions.room(share, 1 if share.expects_last_attempt else request.max_records)
-        size, wait_ms = min(max(request.max_bytes, 1), BYTES_MAX), min(max(request.max_wait_ms, 0), WAIT_MS_MAX)
+        size = min(max(request.max_bytes, 1), BYTES_MAX)
+        wait_ms = min(max(request.max_wait_ms, 0), WAIT_MS_MAX)
         acquisition = Acquisition(session, self._view.queues, share_worker(share.member_id))
         try:
             if room > 0:
@@ -235,11 +238,13 @@ class ShareFetchHandlers:
         """
         leased = [(source, response, response.messages[:]) for source, response in acquisition.received]
         alone = next(filter(None, (last_attempt(source, messages) for source, _, messages in leased)), None)
-        share.expects_last_attempt, sent = alone is not None, 0
+        share.expects_last_attempt = alone is not None
+        sent = 0
         for source, response, messages in leased:
             if alone is None:
                 count = room if sent < size else 0
-                kept, surplus = messages[:count], messages[count:]
+                kept = messages[:count]
+                surplus = messages[count:]
             else:
                 kept = [message for message in messages if message is alone]
                 surplus = [message for message in messages if message is not alone]
@@ -251,7 +256,8 @@ class ShareFetchHandlers:
                 self._hold(share, source, term, tokens, response.lease.ToMilliseconds())
                 fields = encode(source, by_offset, term)
                 results[source.key].update(fields)
-                room, sent = room - len(kept), sent + sum(map(len, fields["records"]))
+                room = room - len(kept)
+                sent = sent + sum(map(len, fields["records"]))
         return sent
 
     def _hold(self, share: ShareSession, source: Source, term: Term, tokens: dict[int, bytes], lease_ms: int) -> None:

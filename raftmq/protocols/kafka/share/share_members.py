@@ -126,7 +126,8 @@ class ShareMemberHandlers:
 
     def sweep(self) -> None:
         """Expire members, and notice which groups have moved to or from this node. Call this periodically."""
-        before, self._groups = self._groups, {}
+        before = self._groups
+        self._groups = {}
         for name in (*self._store.image.share_groups, *before):
             with suppress(GroupError):
                 term = self._coordinators.term(name)
@@ -155,7 +156,9 @@ class ShareMemberHandlers:
         """
         if self.is_consumer_group(name):
             raise GroupError(ErrorCode.GROUP_ID_NOT_FOUND, f"group {name} is a consumer group, not a share group")
-        record, term, group = self._store.get(name), self._coordinators.term(name), self._groups.get(name)
+        record = self._store.get(name)
+        term = self._coordinators.term(name)
+        group = self._groups.get(name)
         if not record.exists:
             if not self._view.controller.is_current():
                 raise GroupError(ErrorCode.COORDINATOR_LOAD_IN_PROGRESS)

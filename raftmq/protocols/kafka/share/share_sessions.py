@@ -129,7 +129,9 @@ class ShareSessions:
             share = self._sessions[key] = ShareSession(*key, connection)
         share.connection.on_close.pop(share, None)
         connection.on_close[share] = lambda: self.close(share)
-        share.connection, share.epoch, share.partitions = connection, 1, {}
+        share.connection = connection
+        share.epoch = 1
+        share.partitions = {}
         self.account(share)
         return share
 
@@ -146,7 +148,8 @@ class ShareSessions:
     def close(self, share: ShareSession) -> list[asyncio.Task[None]]:
         """End a session, and return the tasks that release its records."""
         if share.is_open:
-            share.is_open, share.partitions = False, {}
+            share.is_open = False
+            share.partitions = {}
             share.connection.on_close.pop(share, None)
             del self._sessions[share.key]
         return self._release_partitions(share, list(share.acquired), undelivered=self.is_stopping)
@@ -201,7 +204,8 @@ class ShareSessions:
 
     def _check_leaders(self) -> None:
         """Release the records of terms that this node no longer leads. This runs while any records are held."""
-        self._timer, led_term = None, self._replicas.led_term
+        self._timer = None
+        led_term = self._replicas.led_term
         for share in self._sessions.values():
             held = share.acquired.items()
             if gone := [key for key, one in held if not one.tokens or led_term(one.raft_group) != one.term]:

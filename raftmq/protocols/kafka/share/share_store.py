@@ -103,7 +103,8 @@ class ShareGroupStore:
         """Create the share group if it is missing, and add those of `topics` that exist. Return the topics whose queue
         groups were created. The caller must have checked that the client may read the group and the topics.
         """
-        record, present = self.get(name), self.queue_groups(name)
+        record = self.get(name)
+        present = self.queue_groups(name)
         has_all = all(topic in present or not self.topic(topic) for topic in topics)
         if record.exists and has_all and not record.idle_ms:
             return ()
@@ -126,7 +127,8 @@ class ShareGroupStore:
             return settings
         try:
             if (authorizer := session.calls.authorizer) is not None:
-                user, rights = Caller.user(group.dead_letter_user), authorizer.permissions.rights
+                user = Caller.user(group.dead_letter_user)
+                rights = authorizer.permissions.rights
                 may_read = rights(user, Resource.TOPIC, topic) & Operation.READ
                 if not (may_read and rights(user, Resource.TOPIC, destination) & Operation.WRITE):
                     raise PermissionDenied(f"{user} may not read the topic, or may not write to {destination}")

@@ -75,7 +75,9 @@ def _field(line: str, below: Sequence[str]) -> Field:
     found = _LINE.fullmatch(line.strip())
     assert found is not None, f"{line!r} declares no field"
     name, shape, null, first, last, default = found.groups()
-    kind, is_array, is_nullable = _fields(below) if below else shape.strip("[]"), shape[0] == "[", null is not None
+    kind = _fields(below) if below else shape.strip("[]")
+    is_array = shape[0] == "["
+    is_nullable = null is not None
     missing = _missing(kind, is_array, is_nullable) if default is None else default == "true" or int(default)
     return Field(name, kind, is_array, is_nullable, int(first or 0), int(last or _ANY_VERSION), missing)
 
@@ -177,7 +179,8 @@ def _nullable_reader(read: Read) -> Read:
 
 def _number_reader(layout: str) -> Read:
     packed = struct.Struct(layout)
-    unpack, size = packed.unpack_from, packed.size
+    unpack = packed.unpack_from
+    size = packed.size
     return lambda data, at: (unpack(data, at)[0], at + size)
 
 
@@ -195,7 +198,8 @@ def read_varint(data: bytes, at: int) -> tuple[int, int]:
     raise Malformed("a varint is longer than 32 bits")
 
 
-_read_int16, _read_int32 = _number_reader(">h"), _number_reader(">i")
+_read_int16 = _number_reader(">h")
+_read_int32 = _number_reader(">i")
 
 
 def _size_reader(classic: Read, flexible: bool) -> Read:

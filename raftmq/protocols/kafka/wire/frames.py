@@ -91,7 +91,9 @@ class FrameReader:
                 if not memory.try_resize(size):
                     await memory.acquire(size)
                 return self._arrived[begin : self._at], memory
-            parts, self._arrived, self._at = [self._arrived[begin:]], b"", 0
+            parts = [self._arrived[begin:]]
+            self._arrived = b""
+            self._at = 0
             memory.resize(len(parts[0]))
             if size > 2 * CHUNK_BYTES and len(parts[0]) < CHUNK_BYTES:
                 await self._read_into(parts, CHUNK_BYTES)

@@ -31,9 +31,11 @@ from raftmq.protocols.sqs.request_parameters import json_object
 from raftmq.protocols.sqs.sns.filters import BadPolicy, Policy, compiled
 from raftmq.protocols.sqs.stored_attributes import MESSAGE_BYTES_MAX
 
-BODY, ATTRIBUTES = "MessageBody", "MessageAttributes"
+BODY = "MessageBody"
+ATTRIBUTES = "MessageAttributes"
 DISPLAY_NAME_MAX = 100
-MESSAGE_BYTES_MIN, MESSAGE_BYTES_DEFAULT = 1_024, 256 * 1024
+MESSAGE_BYTES_MIN = 1_024
+MESSAGE_BYTES_DEFAULT = 256 * 1024
 _CHOICES = {"TracingConfig": ("PassThrough", "Active"), "SignatureVersion": ("1", "2")}
 _NAME = re.compile(r"[A-Za-z0-9_-]{1,249}|[A-Za-z0-9_-]{1,244}\.fifo")
 
@@ -217,7 +219,9 @@ class SubscriptionLabel(_Stored):
 
     def changed(self, attributes: Mapping[str, str]) -> SubscriptionLabel:
         """Return a copy with these attributes. Raise SqsError if one is invalid."""
-        is_raw, policy, scope = self.is_raw, self.policy, str(self.scope)
+        is_raw = self.is_raw
+        policy = self.policy
+        scope = str(self.scope)
         for name, value in attributes.items():
             if name == "RawMessageDelivery":
                 is_raw = _flag(name, value)

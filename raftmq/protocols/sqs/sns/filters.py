@@ -100,7 +100,8 @@ def _values_at(document: Mapping[str, Any], key: str) -> list[Any]:
 
 def _flat(value: Any) -> list[Any]:
     """Flatten nested lists. Any other value becomes a list of one."""
-    found, waiting = [], [value]
+    found = []
+    waiting = [value]
     while waiting:
         if isinstance(one := waiting.pop(), list):
             waiting += one
@@ -113,7 +114,8 @@ def of_attributes(attributes: Mapping[str, Mapping[str, str]]) -> dict[str, Any]
     """Convert validated message attributes to the document that filters match. Binary attributes are omitted."""
     document: dict[str, Any] = {}
     for name, attribute in attributes.items():
-        kind, text = attribute["DataType"], attribute.get("StringValue", "")
+        kind = attribute["DataType"]
+        text = attribute.get("StringValue", "")
         if kind.startswith("Number"):
             document[name] = float(text)
         elif kind.startswith("String"):
@@ -160,7 +162,8 @@ def _policy(document: Any, level: int, depth_left: int, may_nest: bool) -> Polic
         raise BadPolicy(f"the filter policy is nested more than {DEPTH_MAX} levels deep")
     keys: list[tuple[str, _Leaf | Policy]] = []
     branches: tuple[Policy, ...] = ()
-    combinations, leaves = 1, 0
+    combinations = 1
+    leaves = 0
     for key, value in document.items():
         if key == OR and isinstance(value, list):
             if len(value) < 2:
@@ -195,7 +198,8 @@ def _path(key: str, below: _Leaf | Policy) -> tuple[str, _Leaf | Policy]:
 def _leaf(key: str, conditions: Any) -> _Leaf:
     if not isinstance(conditions, list) or not conditions:
         raise BadPolicy(f"the value of {key[:100]!r} must be a non-empty list of conditions or an object")
-    tests, exists = [], set[bool]()
+    tests = []
+    exists = set[bool]()
     for condition in conditions:
         if not isinstance(condition, dict):
             tests.append(_one_of([condition]))
@@ -262,7 +266,8 @@ def _on_text(test: Callable[[str, str], bool], given: Any) -> Test:
 
 def _wildcard(given: Any) -> Test:
     """Compile a wildcard pattern. A star matches any text, ``\\*`` is a literal star, and ``\\\\`` a backslash."""
-    parts, characters = [""], iter(_text(given))
+    parts = [""]
+    characters = iter(_text(given))
     for character in characters:
         if character == "*":
             parts.append("")
@@ -276,7 +281,8 @@ def _wildcard(given: Any) -> Test:
 def _has_parts(value: str, parts: Sequence[str]) -> bool:
     if len(parts) == 1:
         return value == parts[0]
-    place, end = len(parts[0]), len(value) - len(parts[-1])
+    place = len(parts[0])
+    end = len(value) - len(parts[-1])
     if place > end or not value.startswith(parts[0]) or not value.endswith(parts[-1]):
         return False
     for part in parts[1:-1]:

@@ -86,7 +86,8 @@ class Message:
 
 def message_of(params: Json, topic: TopicLabel, message_id: str, time_ns: int) -> Message:
     """Validate the message of Publish or of a batch entry, and raise SqsError if it is invalid."""
-    given, subject = request_parameters.text(params, "Message"), request_parameters.text(params, "Subject")
+    given = request_parameters.text(params, "Message")
+    subject = request_parameters.text(params, "Subject")
     if not given:
         raise bad("Empty message")
     if len(subject) > SUBJECT_MAX or any(character < " " for character in subject):

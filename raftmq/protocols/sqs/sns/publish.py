@@ -71,7 +71,8 @@ async def publish(session: Session, params: Json) -> Json:
 
 
 async def publish_batch(session: Session, params: Json) -> Json:
-    topic, entries = await _topic(session, name_at(params)), request_parameters.entries(params, "PublishBatch")
+    topic = await _topic(session, name_at(params))
+    entries = request_parameters.entries(params, "PublishBatch")
     outcomes: list[Json | SqsError] = []
     messages = []
     for entry in entries:
@@ -107,7 +108,8 @@ def _message(session: Session, topic: ExchangeRecord, params: Json) -> Message:
 
 
 async def _send(session: Session, topic: ExchangeRecord, messages: Sequence[Message]) -> None:
-    context, size = session.context, sum(message.size for message in messages)
+    context = session.context
+    size = sum(message.size for message in messages)
     if context.calls.quotas.active:
         await context.calls.quotas.until_admitted(session.quota_principal, rpc_methods.PUBLISH, size)
     image = context.cluster.image

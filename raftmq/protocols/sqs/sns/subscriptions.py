@@ -54,7 +54,8 @@ async def _bindings(session: Session, params: Json) -> tuple[str, list[Binding]]
     """
     name, wanted_id = names_in(request_parameters.required(params, "SubscriptionArn"), "SubscriptionArn", 2)
     with suppress(UnknownExchange):
-        topic, queues = await topic_named(session, name), session.context.cluster.image.topics
+        topic = await topic_named(session, name)
+        queues = session.context.cluster.image.topics
         found = [
             binding
             for binding in topic.bindings
@@ -70,7 +71,8 @@ async def subscribe(session: Session, params: Json) -> Json:
 
     An existing subscription needs only the permission to describe the topic.
     """
-    name, given = name_at(params), request_parameters.text_mapping(params, "Attributes")
+    name = name_at(params)
+    given = request_parameters.text_mapping(params, "Attributes")
     if (protocol := request_parameters.required(params, "Protocol")) != "sqs":
         raise bad(f"Protocol: {shown(protocol)} is not supported; use sqs")
     topic = await topic_named(session, name)

@@ -50,7 +50,8 @@ async def all_topics(session: Session) -> list[ExchangeRecord]:
     await session.catch_up()
     if not session.context.cluster.was_current():
         raise NotReady("this node has not yet received the current list of topics from the controller")
-    sees, exchanges = session.calls.sees(session.caller), session.context.cluster.image.exchanges
+    sees = session.calls.sees(session.caller)
+    exchanges = session.context.cluster.image.exchanges
     return [one for one in exchanges.values() if is_topic(one) and sees(Resource.EXCHANGE, one.name)]
 
 
@@ -71,7 +72,8 @@ async def create_topic(session: Session, params: Json) -> Json:
     Programs call this at every start, so an existing topic needs only the permission to describe it. It may have
     any name that an exchange can have.
     """
-    name, given = request_parameters.text(params, "Name"), request_parameters.text_mapping(params, "Attributes")
+    name = request_parameters.text(params, "Name")
+    given = request_parameters.text_mapping(params, "Attributes")
     if request_parameters.text(params, "DataProtectionPolicy"):
         raise bad("DataProtectionPolicy is not supported")
     tags = request_parameters.text_mapping(params, "Tags")

@@ -142,8 +142,10 @@ class _AccessPlanner:
         rules[resource, name] = Rule(user, resource, name, known.allow | allow, known.deny | deny)
 
     def _permission(self, permission: Permission) -> None:
-        user, vhost = permission.user, self._vhosts[permission.vhost]
-        names, denied = {}, {}
+        user = permission.user
+        vhost = self._vhosts[permission.vhost]
+        names = {}
+        denied = {}
         for verb in _GRANTS:
             names[verb], denied[verb] = self._rule_names(permission, verb)
         if all(found == [vhost.wildcard] for found in names.values()):
@@ -173,7 +175,8 @@ class _AccessPlanner:
         The prefix ``app_`` also matches ``app_x40_host``, the broker's name for ``app@host``, so ``app_x`` is denied.
         If that would deny a name that the pattern is known to match, the prefix is replaced by the known names.
         """
-        pattern, vhost = getattr(permission, verb), self._vhosts[permission.vhost]
+        pattern = getattr(permission, verb)
+        vhost = self._vhosts[permission.vhost]
         found = expand(pattern)
         if found.is_everything:
             return [vhost.wildcard], []
@@ -258,7 +261,8 @@ def _password_of(user: User) -> Callable[[], tuple[Verifier, ...]] | None:
         is_default = rabbitmq_passwords.is_hash_of(algorithm, password_hash, _GUEST)
         make = partial(rabbitmq_passwords.make_verifiers, algorithm, password_hash)
     elif isinstance(user.password, str):
-        is_default, make = user.password == _GUEST, partial(make_verifiers, user.password)
+        is_default = user.password == _GUEST
+        make = partial(make_verifiers, user.password)
     else:
         raise ValueError("the password must be a string")
     if user.name == _GUEST and is_default:

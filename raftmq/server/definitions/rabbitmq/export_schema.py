@@ -179,7 +179,8 @@ class Definitions(VhostSettings):
             return document
         if not isinstance(policies := document.get("operator_policies", []), list):
             return document
-        policies, others = [*policies], []
+        policies = [*policies]
+        others = []
         for one in parameters:
             if isinstance(one, dict) and one.get("component") == "operator_policy":
                 named = {key: value for key, value in one.items() if key not in ("component", "value")}

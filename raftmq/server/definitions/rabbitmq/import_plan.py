@@ -57,7 +57,8 @@ _ONLY_IMPORTED_QUEUES = (
     "a policy cannot dead-letter to the default exchange without a routing key, so only the imported queues do; "
     "declare later ones with x-dead-letter-exchange"
 )
-_DEAD_EXCHANGE, _DEAD_KEY = "x-dead-letter-exchange", "x-dead-letter-routing-key"
+_DEAD_EXCHANGE = "x-dead-letter-exchange"
+_DEAD_KEY = "x-dead-letter-routing-key"
 _OF_VHOST = ("queues", "exchanges", "bindings", "policies", "operator_policies", "parameters")
 _ABOUT_THE_FILE = frozenset({
     "rabbit_version", "rabbitmq_version", "product_name", "product_version", "rabbitmq_definition_format",
@@ -156,7 +157,8 @@ def plans_of(definitions: Definitions, vhosts: Mapping[str, VirtualHost]) -> lis
     for kind in _OF_VHOST:
         for thing in getattr(definitions, kind):
             parts[thing.vhost].append((kind, thing))
-    plans, default = [], default_destination(vhosts)
+    plans = []
+    default = default_destination(vhosts)
     exported = {vhost.name: [vhost] for vhost in definitions.vhosts}
     top_level: dict[str, Any] = {key: getattr(definitions, key) for key in VhostSettings.model_fields}
     for name, into in vhosts.items():
@@ -234,7 +236,8 @@ class _Planner:
             self._leave_out("default queue types", f"it must be {' or '.join(QUEUE_TYPES)}", self._queue_type)
 
     def _unused_keys(self) -> None:
-        definitions, report = self._definitions, self._plan.left_out.add_unused_keys
+        definitions = self._definitions
+        report = self._plan.left_out.add_unused_keys
         for kind, things in (("queue", definitions.queues), ("exchange", definitions.exchanges)):
             for thing in self._here(things):
                 report(thing, f"{kind} {thing.name}")
@@ -244,7 +247,8 @@ class _Planner:
             report(bound, f"binding {bound}")
 
     def _others(self) -> None:
-        definitions, leave_out = self._definitions, self._leave_out
+        definitions = self._definitions
+        leave_out = self._leave_out
         for parameter in self._here(definitions.parameters):
             why = (
                 "use 'raftmq rabbitmq move --follow' to move a queue's messages continuously"
@@ -349,7 +353,8 @@ class _Planner:
 
     def _place(self, key: str) -> None:
         """Add an exchange to the plan, after the chain of alternate exchanges that it depends on."""
-        planned, chain = self._plan.exchanges, {}
+        planned = self._plan.exchanges
+        chain = {}
         while key in self._exchanges and key not in planned and key not in chain:
             chain[key] = self._alternate(self._exchanges[key])
             key = chain[key]
@@ -367,7 +372,8 @@ class _Planner:
     # -- bindings ----------------------------------------------------------------------------------------------------
 
     def _binding(self, bound: ExportedBinding) -> None:
-        source, to = self._key(bound.source), self._key(bound.destination)
+        source = self._key(bound.source)
+        to = self._key(bound.destination)
         if not source:
             return  # every queue is bound to the default exchange
         to_queue = bound.destination_type == "queue"

@@ -17,7 +17,11 @@ from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.regex_parser import RegexParser
 
 ALTERNATIVES_MAX = 1_000
-_START, _END, _ANY, _REST, _SOME = "<^>", "<$>", "<.>", "<.*>", "<.+>"
+_START = "<^>"
+_END = "<$>"
+_ANY = "<.>"
+_REST = "<.*>"
+_SOME = "<.+>"
 
 _Sequence = tuple[str, ...]
 """One alternative of an expression. Each element is a literal character or a marker such as `_ANY`."""
@@ -85,9 +89,11 @@ class _Expander(RegexParser[list[_Sequence]]):
         return frozenset(char)
 
     def _repeated(self, part: list[_Sequence]) -> list[_Sequence]:
-        start, last = self._at, self._text[self._at - 1]
+        start = self._at
+        last = self._text[self._at - 1]
         repeated = super()._repeated(part)
-        quantifier, is_group = self._text[start : self._at], last == ")"
+        quantifier = self._text[start : self._at]
+        is_group = last == ")"
         is_wildcard = quantifier in ("*", "+") and part == [(_ANY,)] and not is_group
         # After a non-ASCII character, a question mark applies to its last byte.
         is_optional = quantifier == "?" and last.isascii() and (is_group or part[0][0] not in (_START, _END))
@@ -119,10 +125,12 @@ def _check_count(alternatives: int) -> None:
 
 
 def _names_of(sequence: _Sequence) -> NameSet:
-    is_anchored, is_closed = sequence[:1] == (_START,), sequence[-1:] == (_END,)
+    is_anchored = sequence[:1] == (_START,)
+    is_closed = sequence[-1:] == (_END,)
     body = list(sequence[is_anchored : len(sequence) - is_closed])
     while body[-1:] == [_REST]:
-        body, is_closed = body[:-1], False
+        body = body[:-1]
+        is_closed = False
     if body == [_SOME] or (not (is_anchored and is_closed) and body in ([], [_ANY])):  # No name is empty.
         return NameSet(prefixes=frozenset([""]))
     if {_START, _END, _REST, _SOME} & set(body):

@@ -47,7 +47,8 @@ def _extends(user: str, existing: list[Rule], added: Iterable[Rule]) -> bool:
     for rule in added:
         known = merged.get(rule.key, rule)
         merged[rule.key] = replace(rule, allow=rule.allow | known.allow, deny=rule.deny | known.deny)
-    before, after = with_rules({}, existing), with_rules({}, [*merged.values()])
+    before = with_rules({}, existing)
+    after = with_rules({}, [*merged.values()])
     # Permissions differ only where a rule begins to match, so the names in the rules stand for all queues.
     names = {rule.name for rule in merged.values() if rule.resource is Resource.TOPIC}
     return any(_only_alters(after, user, name) and not _only_alters(before, user, name) for name in names)

@@ -61,7 +61,8 @@ def secure(topology: Topology, method: LoginMethod) -> SecuredTopology:
     config = topology.config
     assert config.tls is not None
     assert config.permissions is not None
-    directory, key = config.tls.ca.parent, ec.generate_private_key(ec.SECP256R1())
+    directory = config.tls.ca.parent
+    key = ec.generate_private_key(ec.SECP256R1())
     public = key.public_key().public_bytes(serialization.Encoding.PEM, serialization.PublicFormat.SubjectPublicKeyInfo)
     write(directory / "issuer.pub", public)
     issuer = TokenIssuer(issuer=ISSUER, audience=AUDIENCE, keys=str(directory / "issuer.pub"))

@@ -158,7 +158,8 @@ def steps(
 ) -> list[tuple[int, str]]:
     """Return the deliveries and acknowledgements of a message and the kills among them, with their times."""
     found: list[tuple[int, str]] = []
-    deliveries, is_done = 0, False
+    deliveries = 0
+    is_done = False
     for event in sorted(events, key=lambda event: event.time_ns):
         if (event.topic, event.partition) != position[:2] or position.offset >= event.end:
             continue
@@ -168,7 +169,8 @@ def steps(
             continue
         name = names[event.pid]
         if event.kind == "delivered":
-            deliveries, is_done = deliveries + 1, False
+            deliveries = deliveries + 1
+            is_done = False
             text = f"delivered to {name}" if deliveries == 1 else f"delivered again to {name} (delivery {deliveries})"
         else:
             is_done = event.fired != "acknowledging"
@@ -180,7 +182,8 @@ def steps(
         found.append((event.time_ns, text))
     if not found:
         return []
-    begin, end = found[0][0], found[-1][0]
+    begin = found[0][0]
+    end = found[-1][0]
     during = [kill for kill in kills if begin <= kill.time_ns <= end]
     after = [kill for kill in kills if kill.time_ns > end and (not is_done or kill.time_ns < end + RECENT_NS)]
     found += [(kill.time_ns, f"{kill.processes} killed") for kill in [*during, *after[:1]]]

@@ -99,7 +99,8 @@ class Application:
     def seem_detached(self) -> list[ApplicationProcess]:
         """Return the consumers whose command has received nothing while a client outside all commands has. Their work
         then probably runs in a container or a daemon, which signals do not reach."""
-        names, events = self.names, self.triggers.events()[self._setup_events :]
+        names = self.names
+        events = self.triggers.events()[self._setup_events :]
         calls = Counter(command_of(names[event.pid]) if event.pid in names else None for event in events)
         silent = [process for process in self.consumers if not calls[command_of(process.name)]]
         return silent if calls[None] >= OUTSIDE_CALLS_MIN else []

@@ -47,7 +47,8 @@ class ClientSocket:
 
 def _inode(source_port: int, dialed_port: int) -> int:
     """Return the inode of an open socket, or 0 if there is none."""
-    source, dialed = f":{source_port:04X}", f":{dialed_port:04X}"
+    source = f":{source_port:04X}"
+    dialed = f":{dialed_port:04X}"
     for table in _TABLES:
         with suppress(FileNotFoundError), table.open() as rows:  # IPv6 may be turned off
             for row in rows:

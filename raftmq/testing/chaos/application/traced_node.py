@@ -64,7 +64,8 @@ class Tracer:
         spans = [span for span in spans if span.topic != self._ignored_topic]
         if not spans:
             return None
-        now_ns, pid = time.monotonic_ns(), self._socket(client).session()
+        now_ns = time.monotonic_ns()
+        pid = self._socket(client).session()
         events = [MessageEvent(now_ns, kind, *span, pid, client.label) for span in spans]
         trigger = self._claim(events) if may_fire else None
         if trigger is not None:
@@ -117,7 +118,8 @@ def _stop(trigger: Trigger) -> None:
 
 def trace_deliveries(tracer: Tracer) -> None:
     """Observe the responses to gRPC and SQS clients and to Kafka's share consumers, and Kafka's fetches."""
-    responded, kafka_fetch = ClientActivity.responded, KafkaFetch.run
+    responded = ClientActivity.responded
+    kafka_fetch = KafkaFetch.run
 
     def around_response(client: ClientActivity, source: Source | None, response: Any) -> None:
         responded(client, source, response)
@@ -138,7 +140,9 @@ def trace_deliveries(tracer: Tracer) -> None:
 
 def trace_acknowledging_calls(tracer: Tracer) -> None:
     """Observe the requests of all clients but AMQP's as they arrive, and drop or finish the one that fired."""
-    begin, requests, call = ClientActivity.begin, Stream.requests, CallDispatcher._call
+    begin = ClientActivity.begin
+    requests = Stream.requests
+    call = CallDispatcher._call
     fired: object = None
     lost: object = None
 
@@ -178,12 +182,14 @@ def trace_acknowledging_calls(tracer: Tracer) -> None:
 
 def trace_amqp_channels(tracer: Tracer) -> None:
     """Observe AMQP clients at their channels. Beyond those, all consumers of a queue on a node act as one worker."""
-    deliver, settle = ChannelSubscriber.deliver, ChannelSubscriber._settle
+    deliver = ChannelSubscriber.deliver
+    settle = ChannelSubscriber._settle
 
     def around_deliver(
         channel: ChannelSubscriber, queue: Queue, consumer: Any, messages: Sequence[Message], **options: Any
     ) -> None:
-        client, spans = channel.connection.activity, amqp_spans(queue, messages)
+        client = channel.connection.activity
+        spans = amqp_spans(queue, messages)
         tracer.observe(client, "delivered", spans)
         if options["no_ack"]:  # the node acknowledges these itself
             tracer.observe(client, "acknowledged", spans, may_fire=False)

@@ -143,7 +143,8 @@ class KillAtMomentFault(StrikeApplicationFault):
 
     async def _fire(self, trigger: Trigger, deadline: float) -> Trigger | None:
         """Keep the trigger armed with the current process ids, and return it once a node has claimed it."""
-        files, loop = self._application.triggers, asyncio.get_running_loop()
+        files = self._application.triggers
+        loop = asyncio.get_running_loop()
         while loop.time() < deadline:
             trigger = replace(trigger, pids=self._pids())
             files.arm(trigger)

@@ -20,7 +20,8 @@ from raftmq.testing.load.tasks import in_background, until, within
 from raftmq.testing.load.traffic import Traffic, in_turns
 
 RETENTION_BYTES = 1 << 20
-BATCH_RECORDS, RECORD_BYTES = 10, 100
+BATCH_RECORDS = 10
+RECORD_BYTES = 100
 READ_TIMEOUT_MS = 60_000
 FIRST_ANSWER_S = 10.0
 """How much longer a burst goes on if no record has been acknowledged yet."""

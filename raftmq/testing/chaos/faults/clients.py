@@ -45,7 +45,8 @@ class SlowConsumersFault(Fault[SlowConsumers]):
     _begun: Sequence[_Subscribed] = ()
 
     async def inject(self) -> None:
-        config, partitions = self.arena.topology.config, await self.arena.admin.list_offsets(TOPIC)
+        config = self.arena.topology.config
+        partitions = await self.arena.admin.list_offsets(TOPIC)
         addresses = itertools.cycle(str(config.node(node).client_address) for node in self.arena.nodes)
         # Use a separate subchannel pool, or all consumers would share one connection.
         options = [("grpc.enable_http_proxy", 0), ("grpc.use_local_subchannel_pool", 1)]
@@ -138,7 +139,8 @@ class ClientProcessFault(Fault[StrikeT]):
             self.proof.fired = set(states.values()) == {"T"}
 
     async def _cut(self, names: Sequence[str]) -> None:
-        proxies, self.means = proxies_of(self.arena), Proxied.means
+        proxies = proxies_of(self.arena)
+        self.means = Proxied.means
         port, before = await answering(self.arena, names, pings=1)
         self._toxics = owned(network.black_hole((name, way) for name in names for way in (network.UP, network.DOWN)))
         await proxies.add(self._toxics)

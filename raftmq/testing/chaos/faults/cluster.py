@@ -138,7 +138,8 @@ class MoveReplicasFault(Fault[MoveReplicas]):
         self._task = asyncio.create_task(self._move_on(), name="move-replicas")
 
     async def _move_on(self) -> None:
-        turn, factor = 0, self.arena.topology.config.replication_factor
+        turn = 0
+        factor = self.arena.topology.config.replication_factor
         while not self._stopping.is_set():
             turn += 1
             await self._carry_out(self._begin(turn))
@@ -213,7 +214,8 @@ class DrainNodeFault(Fault[DrainNode]):
 
     async def heal(self) -> None:
         """A drain that has timed out is cancelled. It would otherwise finish later, and leave the node drained."""
-        cluster, evidence = self.arena.admin.cluster, self.proof.evidence
+        cluster = self.arena.admin.cluster
+        evidence = self.proof.evidence
         if self._drain is not None and "drained" not in evidence:
             with suppress(PreconditionFailed):  # it has ended meanwhile
                 await cluster.cancel_operation(self._drain.operation_id)
@@ -269,7 +271,8 @@ class OutliveFault(Fault[Outlive]):
         if self._outage is None:
             return
         (node,) = self.targets
-        begun, done = self._said(BEGUN), self._said(DONE)
+        begun = self._said(BEGUN)
+        done = self._said(DONE)
         await self._outage.heal()
         self.proof.evidence["away"] = self._outage.proof.evidence
         interrupted = 0

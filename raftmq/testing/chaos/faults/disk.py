@@ -25,8 +25,10 @@ from raftmq.testing.chaos.shim.power_loss import Synced
 from raftmq.testing.cluster_launcher import Processes
 
 COMES_UP_SECONDS = 20.0
-REPAIRED, NO_SPACE = "repaired", os.strerror(errno.ENOSPC)
-SYNCED, UNSYNCED = "chaos-synced", "chaos-unsynced"
+REPAIRED = "repaired"
+NO_SPACE = os.strerror(errno.ENOSPC)
+SYNCED = "chaos-synced"
+UNSYNCED = "chaos-unsynced"
 _PATTERNS = {
     "wal": "*.log",
     "segment": "*.seg",
@@ -174,7 +176,8 @@ class DamageFault(Fault[Damage]):
         self.proof.fired = not path.exists() or path.read_bytes() != before
 
     async def heal(self) -> None:
-        processes, answering = self.arena.processes, self.arena.observer.answering
+        processes = self.arena.processes
+        answering = self.arena.observer.answering
         if not self.targets or processes.pid(self.targets[0]) is not None:
             return
         (node,) = self.targets
@@ -195,7 +198,8 @@ class BitRotFault(Fault[BitRot]):
     words = "bit rot on {where}"
 
     async def inject(self) -> None:
-        self.targets, flipped = self.choose(), {}
+        self.targets = self.choose()
+        flipped = {}
         for turn, node in enumerate(self.targets):
             paths = sorted(self.arena.data_directory(node).rglob(_PATTERNS["segment"]))
             flipped[str(node)] = sum([await asyncio.to_thread(_rot, path, turn, len(self.targets)) for path in paths])
@@ -210,7 +214,8 @@ def _rot(path: Path, turn: int, turns: int) -> bool:
     """Damage the first record whose log index leaves the remainder `turn`. Return whether the file has one."""
     with suppress(FileNotFoundError, CorruptEntry), path.open("r+b") as file:  # Its node may be changing it.
         content = file.read()
-        size, crc = index_bytes(int.from_bytes(content[-8:-4])), int.from_bytes(content[-4:])
+        size = index_bytes(int.from_bytes(content[-8:-4]))
+        crc = int.from_bytes(content[-4:])
         for block in decode_index(content[-size:], crc):
             for entry in split_rows(block, content[block.position : block.position + block.rows_bytes], 0):
                 if entry.payload_bytes and entry.log_index % turns == turn:
@@ -229,7 +234,8 @@ class FlipBitFault(Fault[FlipBit]):
     words = "a flipped bit on {where}"
 
     async def inject(self) -> None:
-        self.targets, flipped = self.choose(), {}
+        self.targets = self.choose()
+        flipped = {}
         for node in self.targets:
             flipped[str(node)] = await asyncio.to_thread(_flip_any, self.arena.data_directory(node), self.arena.rng)
         self.proof.evidence["flipped"] = flipped

@@ -81,7 +81,9 @@ class _Adjustment(Shimmed[AdjustmentT]):
 class SlowSyncFault(_Adjustment[SlowSync]):
     words = "fsync takes {plan.delay_ms} ms on {where}"
     is_punctual = True
-    cell, counter, evidence = shim.SLOW_SYNC_US, shim.SLOWED, "syncs_slowed"
+    cell = shim.SLOW_SYNC_US
+    counter = shim.SLOWED
+    evidence = "syncs_slowed"
 
     @property
     def value(self) -> int:
@@ -90,7 +92,9 @@ class SlowSyncFault(_Adjustment[SlowSync]):
 
 class ClockJumpFault(_Adjustment[ClockJump]):
     words = "clock {plan.offset_s:+} s on {where}"
-    cell, counter, evidence = shim.CLOCK_NS, shim.CHANGED, "readings_changed"
+    cell = shim.CLOCK_NS
+    counter = shim.CHANGED
+    evidence = "readings_changed"
 
     @property
     def value(self) -> int:
@@ -99,7 +103,9 @@ class ClockJumpFault(_Adjustment[ClockJump]):
 
 class ClockRateFault(_Adjustment[ClockRate]):
     words = "clock speed {plan.rate:g}x on {where}"
-    cell, counter, evidence = shim.CLOCK_RATE_PPM, shim.RATED, "readings_at_this_rate"
+    cell = shim.CLOCK_RATE_PPM
+    counter = shim.RATED
+    evidence = "readings_at_this_rate"
 
     @property
     def value(self) -> int:
@@ -165,7 +171,8 @@ class ReadErrorFault(_ReadFault[ReadError]):
 
     async def inject(self) -> None:
         (node,) = self.targets = self.choose()
-        cells, processes = self.arena.shims[node], self.arena.processes
+        cells = self.arena.shims[node]
+        processes = self.arena.processes
         before = self._failed_before = cells[shim.READS_FAILED]
         if self.plan.when == "run":
             cells[shim.FAIL_READS] = ALL_READS

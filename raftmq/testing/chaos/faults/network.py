@@ -164,10 +164,12 @@ def proxies_of(arena: RunContext) -> Proxies:
 
 async def answering(arena: RunContext, names: Iterable[str], *, pings: int) -> tuple[int, proxy_probe.Seen]:
     """Probe the named proxies until a node responds through one. Return the port and the result of the last probe."""
-    port, seen = 0, proxy_probe.Seen()
+    port = 0
+    seen = proxy_probe.Seen()
     grpc_links = [name for name in dict.fromkeys(names) if name.partition("-")[0] not in PROTOCOLS]
     for name in grpc_links:
-        port, seconds = proxies_of(arena).listen[name], max(LOOK_SECONDS, FIND_SECONDS / len(grpc_links))
+        port = proxies_of(arena).listen[name]
+        seconds = max(LOOK_SECONDS, FIND_SECONDS / len(grpc_links))
         seen = await proxy_probe.look(port, seconds, pings=pings, tls=arena.topology.tls)
         if seen.answered_ms is not None:
             break
@@ -197,7 +199,8 @@ class CutFault(Proxied[Cut]):
         return title(self.plan, self.where)
 
     async def inject(self) -> None:
-        proxies, tls = proxies_of(self.arena), self.arena.topology.tls
+        proxies = proxies_of(self.arena)
+        tls = self.arena.topology.tls
         self.is_punctual = self.plan.manner != "hold"  # releasing held data takes seconds for each dead connection
         target, peers = choose(self)
         self.disruption = derive_disruption(silences(self.plan, target, peers))
@@ -241,7 +244,8 @@ class DisturbFault(Proxied[Disturb]):
         return disturbance(self.plan, self.where)
 
     async def inject(self) -> None:
-        proxies, tls = proxies_of(self.arena), self.arena.topology.tls
+        proxies = proxies_of(self.arena)
+        tls = self.arena.topology.tls
         (target,) = self.targets = self.choose()
         self._toxics = owned(_on_all_protocols(self.arena, disturbing(self.plan, target, self.arena.nodes)))
         if self.plan.toxic == "slow_close":

@@ -152,7 +152,8 @@ def handed_over(log: str) -> tuple[int, int]:
     for said, group in _SAID.findall(log):
         match said:
             case "starting":
-                leads, led = set(), None
+                leads = set()
+                led = None
             case "stopping":
                 led = set(leads)
             case "leadership began":

@@ -42,7 +42,8 @@ class _Connection:
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, tls: Path | None) -> None:
         self._reader = reader
         self.writer = writer
-        self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+        self._incoming = ssl.MemoryBIO()
+        self._outgoing = ssl.MemoryBIO()
         self._secured: ssl.SSLObject | None = None
         self.reads = self.bytes = 0
         """The reads and bytes on the wire, before decryption."""
@@ -104,7 +105,8 @@ async def look(port: int, seconds: float, *, pings: int = 1, tls: Path | None = 
     Returns when all are answered, the connection ends, or `seconds` pass.
     """
     loop = asyncio.get_running_loop()
-    began, seen = loop.time(), Seen()
+    began = loop.time()
+    seen = Seen()
 
     def elapsed_ms() -> int:
         return max(1, round((loop.time() - began) * 1000))
@@ -146,7 +148,8 @@ async def closing_ms(port: int, seconds: float, *, tls: Path | None = None) -> i
     reader, writer = await asyncio.open_connection(HOST, port)
     try:
         async with asyncio.timeout(seconds):
-            connection, received = _Connection(reader, writer, tls), b""
+            connection = _Connection(reader, writer, tls)
+            received = b""
             await connection.write(HELLO + PING)
             while PONG not in received:
                 if not (data := await connection.read()):

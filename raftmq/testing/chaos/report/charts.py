@@ -95,7 +95,8 @@ def unavailable(history: History) -> dict[str, list[Span]]:
 
 
 WIDTH = 1080
-LEFT, RIGHT = 92, 12
+LEFT = 92
+RIGHT = 12
 PLOT = WIDTH - LEFT - RIGHT
 LANE = 24
 AXIS_HEIGHT = 22
@@ -150,7 +151,8 @@ def _shades(axis: Axis, windows: Sequence[Window], height: int) -> list[str]:
 
 def _names(axis: Axis, windows: Sequence[Window]) -> list[str]:
     """Draw the names of the faults in two rows above their shading, omitting names that would overlap."""
-    parts, free = [], [0.0, 0.0]
+    parts = []
+    free = [0.0, 0.0]
     for window in sorted(windows, key=lambda window: window.injected):
         x = axis.x(window.injected)
         row = next((row for row, until in enumerate(free) if x >= until), None)
@@ -194,7 +196,8 @@ def _path(points: Sequence[tuple[float, float] | None], css: str) -> str:
 
 def throughput(axis: Axis, buckets: Sequence[Bucket], step_us: int, windows: Sequence[Window]) -> str:
     """Draw stacked bars of acknowledged, failed and unknown operations."""
-    plot, height = 162, 184
+    plot = 162
+    height = 184
     per_second = 1e6 / step_us
     top = max((b.acknowledged + b.failed + b.unknown for b in buckets), default=1) * per_second or 1
     top = ceiling(top)
@@ -218,9 +221,11 @@ def throughput(axis: Axis, buckets: Sequence[Bucket], step_us: int, windows: Seq
 
 def latency(axis: Axis, buckets: Sequence[Bucket], step_us: int, windows: Sequence[Window]) -> str:
     """Draw the median and the 99th percentile on a logarithmic scale."""
-    plot, height = 150, 172
+    plot = 150
+    height = 172
     worst = max((max(b.latencies_ms) for b in buckets if b.latencies_ms), default=10.0)
-    low, high = 0, max(2, math.ceil(math.log10(max(worst, 1.0))))
+    low = 0
+    high = max(2, math.ceil(math.log10(max(worst, 1.0))))
 
     def y(value: float) -> float:
         part = (math.log10(max(value, 1.0)) - low) / (high - low)
@@ -285,7 +290,8 @@ def silences(spans: Sequence[Span]) -> list[tuple[Span, Span]]:
 
 
 def _unheard(axis: Axis, before: Span, after: Span, top: int) -> str:
-    begin, end = axis.x(before.end), axis.x(after.begin)
+    begin = axis.x(before.end)
+    end = axis.x(after.begin)
     return (
         f'<rect class="node unheard n{before.node % NODE_CLASSES}" x="{begin}" y="{top + 3}" width="{end - begin:.1f}" '
         f'height="14"><title>node {before.node} did not answer from {before.end / 1e6:.1f} s to '

@@ -95,7 +95,9 @@ def _charts(events: History) -> str:
     step = max(SHORTEST_STEP_US, -(-events.end // STEPS))
     axis = charts.Axis(events.end)
     slices = charts.buckets(events, step)
-    leaders, gaps, windows = charts.leadership(events), charts.unavailable(events), events.windows
+    leaders = charts.leadership(events)
+    gaps = charts.unavailable(events)
+    windows = events.windows
     if events.process_events and not len(events.sends):  # the application is alone, so the built-in topic is unused
         leaders = {name: spans for name, spans in leaders.items() if not name.startswith(f"{TOPIC}/")}
     nodes = sorted({observation.node for observation in events.observations})

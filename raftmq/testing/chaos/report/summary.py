@@ -70,7 +70,8 @@ def sentences(figures: dict[str, Any]) -> list[str]:
         elif name in figures:
             said.append(f"After the last fault, every partition had {what} within {figures[name]:.1f} s.")
     if (before := figures.get("p99_before_ms")) is not None:
-        back, limit = figures["p99_back_after_s"], f"{figures.get('p99_limit_ms', 2 * before):,g} ms"
+        back = figures["p99_back_after_s"]
+        limit = f"{figures.get('p99_limit_ms', 2 * before):,g} ms"
         said.append(
             f"The p99 latency was {before:,g} ms without faults, and "
             + (

@@ -15,7 +15,9 @@ from raftmq.testing.chaos.node_faults import SharedCounters
 from raftmq.testing.chaos.shim.power_loss import Synced
 
 FAIL_SYNCS, SLOW_SYNC_US, CLOCK_NS, FAIL_READS, SLOW_READ_US, DIE_BEFORE_SYNC, DIE_AFTER_SYNC, DIE_IN_WRITE = range(8)
-CLOCK_RATE_PPM, NO_SPACE, SLOW_LOG_SYNC_US = 8, 9, 10
+CLOCK_RATE_PPM = 8
+NO_SPACE = 9
+SLOW_LOG_SYNC_US = 10
 FAILED, SLOWED, CHANGED, READS_FAILED, READS_SLOWED, DIED, RATED, REFUSED, NOT_KEPT = range(16, 25)
 
 
@@ -26,7 +28,8 @@ def why_missing() -> str | None:
 
 def build(directory: Path) -> Path:
     """Compile the library. Raises RuntimeError with the compiler's output if that fails."""
-    source, library = directory / "shim.c", directory / "shim.so"
+    source = directory / "shim.c"
+    library = directory / "shim.so"
     source.write_text(resources.files(__name__).joinpath("shim.c").read_text(encoding="utf-8"))
     command = ["cc", "-O2", "-Wall", "-Wextra", "-shared", "-fPIC", "-o", str(library), str(source), "-ldl"]
     done = subprocess.run(command, capture_output=True, text=True, check=False)  # noqa: S603

@@ -192,7 +192,8 @@ class _Publisher(_Program):
         """Publish messages. `unconfirmed` maps their sequence numbers to their operations."""
         from pika import BasicProperties
 
-        load, recorder = self.load, self.load.recorder
+        load = self.load
+        recorder = self.load.recorder
 
         def confirmed(frame: Any) -> None:
             told = frame.method
@@ -229,7 +230,8 @@ class _Consumer(_Program):
                 await self._lost(self.name, error)
 
     async def _consume(self, line: _Connection) -> None:
-        load, ends = self.load, self._end_of_life()
+        load = self.load
+        ends = self._end_of_life()
         held: list[_Held] = []
         with load.attempt(self.name):
             await line.ask(line.channel.basic_qos, prefetch_count=self.plan.prefetch)
@@ -251,7 +253,8 @@ class _Consumer(_Program):
                     load.recorder.settle("verdict", op, outcome)
 
     def _take(self, held: list[_Held], told: Any, properties: Any, body: bytes) -> None:
-        recorder, value = self.load.recorder, decode(body)
+        recorder = self.load.recorder
+        value = decode(body)
         attempt = (properties.headers or {}).get("x-delivery-count", 0) + 1
         partition = self.load.partition_name(0)
         about = {"queue": GROUP, "client": self.name, "partition": partition, "offset": value, "lease": attempt}

@@ -47,7 +47,9 @@ class BulkTopic:
     """Writes to a topic that has a partition for each node, and records the offset of every acknowledged record."""
 
     def __init__(self, plan: StoragePlan, load: Load, nodes: Sequence[int], first_value: int = 0) -> None:
-        self._plan, self._load, self._nodes = plan, load, nodes
+        self._plan = plan
+        self._load = load
+        self._nodes = nodes
         self.next_value = first_value
         self._partitions = itertools.cycle(range(len(nodes)))
         self.retention_bytes = 0

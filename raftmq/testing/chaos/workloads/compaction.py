@@ -17,7 +17,8 @@ class Keys:
     """Writes to a compacted topic, and tracks which values each key may have at the end."""
 
     def __init__(self, plan: NewestOfEachKey, load: Load, number: int, seed: int) -> None:
-        self._plan, self._load = plan, load
+        self._plan = plan
+        self._load = load
         self._topic = f"{load.topic}-newest-{number + 1}"
         self._rng = random.Random(f"{seed}/{number}")
         self._idle = [b"%d" % key for key in range(plan.keys)]

@@ -82,10 +82,12 @@ class _ProducerLoop:
                 await asyncio.sleep(TICK_S)
 
     def _hand_in(self, producer: Producer, name: str) -> None:
-        load, recorder = self.load, self.load.recorder
+        load = self.load
+        recorder = self.load.recorder
         self.number += 1
         key = b"%s %d" % (self.name.encode(), self.number % self.plan.keys)
-        partition, value = load.partition_of(key), recorder.new_value()
+        partition = load.partition_of(key)
+        value = recorder.new_value()
         op = recorder.invoke("send", client=name, partition=load.partition_name(partition), values=[value])
         try:
             producer.produce(
@@ -136,7 +138,8 @@ class _Member:
     async def _live(self) -> None:
         from confluent_kafka import Consumer
 
-        load, loop = self.load, asyncio.get_running_loop()
+        load = self.load
+        loop = asyncio.get_running_loop()
         settings = {
             "bootstrap.servers": load.kafka_bootstrap,
             "group.id": self.group,
@@ -191,7 +194,8 @@ class _Member:
         """Add the consumed records to the history, with one line per range of consecutive offsets."""
         recorder = self.load.recorder
         for partition, offset, values in self.runs:
-            name, end = self.load.partition_name(partition), offset + len(values)
+            name = self.load.partition_name(partition)
+            end = offset + len(values)
             recorder.counts["poll ok"] += len(values)
             recorder.write(
                 "poll",
@@ -236,7 +240,8 @@ class _Member:
     def _answered(self, error: KafkaError | None, partitions: list[TopicPartition]) -> None:
         """Record the outcome of an offset commit. The Kafka client calls this from ``poll``, and also from ``close``
         when no commit is in flight."""
-        op, self.op = self.op, None
+        op = self.op
+        self.op = None
         if op is None:
             return
         recorder = self.load.recorder

@@ -22,7 +22,8 @@ from raftmq.testing.chaos.workloads.shared_state import BACK_OFF_S, Load, decode
 from raftmq.testing.chaos.workloads.work_queue import WatchedQueue
 
 LEASE_MS = 5_000
-POLL_S, COMMIT_S = 0.5, 5.0
+POLL_S = 0.5
+COMMIT_S = 5.0
 VERDICTS = {"ack": 90, "release": 9, "park": 1}
 """What a member does with a record, with the weights in percent."""
 LEASES_PER_COUNT = 1_000
@@ -93,7 +94,9 @@ class _Member:
         from confluent_kafka import AcknowledgeType
 
         types = {"ack": AcknowledgeType.ACCEPT, "release": AcknowledgeType.RELEASE, "park": AcknowledgeType.REJECT}
-        load, recorder, loop = self.load, self.load.recorder, asyncio.get_running_loop()
+        load = self.load
+        recorder = self.load.recorder
+        loop = asyncio.get_running_loop()
         life_s = self.plan.life_ms / 1000 * self.rng.uniform(0.5, 1.5)
         ends = loop.time() + life_s
         while True:
@@ -119,7 +122,9 @@ class _Member:
 
     def _deliver(self, message: Any) -> dict[str, object]:
         """Record a delivery, and return the fields that identify it in the history."""
-        recorder, attempt, partition = self.load.recorder, message.delivery_count(), message.partition()
+        recorder = self.load.recorder
+        attempt = message.delivery_count()
+        partition = message.partition()
         self.arrivals[key := (partition, message.offset(), attempt)] += 1
         about = {
             "queue": self.group,

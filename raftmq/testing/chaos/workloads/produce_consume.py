@@ -48,7 +48,8 @@ class ProducerLoop:
     """The number of sends without an outcome, by partition."""
 
     async def run(self) -> None:
-        load, plan = self.load, self.plan
+        load = self.load
+        plan = self.plan
         for name in load.lives(self.name, idempotent=plan.idempotent):
             try:
                 # Leaving the block waits until everything is settled.
@@ -67,8 +68,10 @@ class ProducerLoop:
         return self._batches_at(self.load.measured_rate)
 
     async def _batches_at(self, pace: MeasuredRate) -> AsyncIterator[int]:
-        loop, batch = asyncio.get_running_loop(), self.plan.batch
-        last, owed = loop.time(), 0.0
+        loop = asyncio.get_running_loop()
+        batch = self.plan.batch
+        last = loop.time()
+        owed = 0.0
         while await self.load.pause(TICK_S):
             room = max(0, pace.window(batch) * self.load.partitions - self.in_flight.total())
             owed = min(owed + (loop.time() - last) * pace.offered / batch, room)
@@ -88,7 +91,10 @@ class ProducerLoop:
 
     async def _hand_in(self, producer: Producer, name: str) -> bool:
         """Send or omit the next batch. Return False if it must wait for its partition instead."""
-        load, plan, recorder, pace = self.load, self.plan, self.load.recorder, self.load.measured_rate
+        load = self.load
+        plan = self.plan
+        recorder = self.load.recorder
+        pace = self.load.measured_rate
         key = b"%s %d" % (self.name.encode(), (self.number + 1) % plan.keys)
         partition = load.partition_of(key)
         if pace is not None and self.in_flight[partition] >= pace.window(plan.batch):
@@ -98,7 +104,8 @@ class ProducerLoop:
             return True
         self.number += 1
         values = [recorder.new_value() for _ in range(plan.batch)]
-        due, at_ms = {}, 0
+        due = {}
+        at_ms = 0
         if plan.deliver_after_ms:
             due = {"due": recorder.now_us + plan.deliver_after_ms * 1000}
             at_ms = time.time_ns() // 1_000_000 + 1 + plan.deliver_after_ms  # round up, so that it is not before `due`
@@ -120,9 +127,11 @@ class ProducerLoop:
     def _succeeded(self, op: int, partition: int, receipt: RecordReceipt | BatchReceipt) -> None:
         self.in_flight[partition] -= 1
         if isinstance(receipt, RecordReceipt):
-            batch, offset = receipt.batch, receipt.offset
+            batch = receipt.batch
+            offset = receipt.offset
         else:
-            batch, offset = receipt, receipt.base_offset
+            batch = receipt
+            offset = receipt.base_offset
         self.load.recorder.settle(
             "send",
             op,
@@ -172,7 +181,8 @@ def record(load: Load, f: str, batch: ConsumedBatch, **fields: object) -> None:
     for record in batch.records:
         if record.offset != first + len(stretch):
             _write(load, f, batch, first, stretch, fields)
-            first, stretch = record.offset, []
+            first = record.offset
+            stretch = []
         stretch.append(decode(record.value))
     _write(load, f, batch, first, stretch, fields)
 
@@ -210,7 +220,9 @@ GIVES_UP_AFTER = 20
 
 class Succession:
     def __init__(self, plan: Zombie, load: Load, name: str) -> None:
-        self._plan, self._load, self._name = plan, load, name
+        self._plan = plan
+        self._load = load
+        self._name = name
         self._stubs = [
             broker_pb2_grpc.BrokerStub(channel)
             for channel in (
@@ -232,7 +244,8 @@ class Succession:
             except RaftmqError:
                 await self._load.pause(BACK_OFF_S)
                 continue
-            producer, epoch = answer.producer_id, answer.producer_epoch
+            producer = answer.producer_id
+            epoch = answer.producer_epoch
             owner = asyncio.create_task(self._own(producer, epoch))
             owners.add(owner)
             owner.add_done_callback(owners.discard)
@@ -241,7 +254,8 @@ class Succession:
 
     async def _own(self, producer: int, epoch: int) -> None:
         """Produce with this producer id and epoch until it is fenced, an outcome is unknown or the load ends."""
-        name, load = f"{self._name} epoch {epoch}", self._load
+        name = f"{self._name} epoch {epoch}"
+        load = self._load
         load.recorder.write("client", client=name, idempotent=True, producer=str(producer), epoch=epoch)
         sequence = rejections = 0
         while rejections < GIVES_UP_AFTER and await load.pause(self._plan.every_ms / 1000):
@@ -251,14 +265,16 @@ class Succession:
             op = load.recorder.invoke("send", client=name, partition=load.partition_name(PARTITION), values=[value])
             outcome = await self._settle(op, batch)
             if outcome == "ok":
-                sequence, rejections = sequence + 1, 0
+                sequence = sequence + 1
+                rejections = 0
             elif outcome == "info":
                 return  # the sequence number may have been used, so this producer cannot continue
             else:
                 rejections += 1
 
     async def _settle(self, op: int, batch: types_pb2.RecordBatch) -> str:
-        load, doubtful = self._load, False
+        load = self._load
+        doubtful = False
         while True:
             try:
                 receipt = (await self._produce(batch)).receipt

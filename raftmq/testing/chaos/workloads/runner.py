@@ -16,7 +16,8 @@ from raftmq.testing.chaos.workloads.transactions import GIVEN_UP
 
 DRAIN_SECONDS = 90.0
 """The time to wait for outstanding sends. It is longer than any delivery timeout."""
-WARM_UP_S, MEASURE_S = 2.0, 5.0
+WARM_UP_S = 2.0
+MEASURE_S = 5.0
 REPEATS_MAX = 5
 SAMPLE_EVERY_S = 0.5
 _SENDS = ("send", "newest", "bulk")
@@ -48,7 +49,8 @@ class WorkloadRunner:
         """Measure the capacity if the rate depends on it, and return it in records per second, or else 0."""
         if (pace := self._load.measured_rate) is None:
             return 0.0
-        earlier, pace.capacity = pace.capacity or 0.0, None
+        earlier = pace.capacity or 0.0
+        pace.capacity = None
         await asyncio.sleep(WARM_UP_S)
         rate, cpu_share = await self._measure_once(seconds)
         for _ in range(REPEATS_MAX):
@@ -116,7 +118,9 @@ class WorkloadRunner:
 
     async def _measure_once(self, planned_s: float) -> tuple[float, float]:
         """Return the acknowledged records per second, and the share of a core that the event loop used."""
-        began, cpu_s, before = time.monotonic(), time.thread_time(), self._count("ok")
+        began = time.monotonic()
+        cpu_s = time.thread_time()
+        before = self._count("ok")
         await asyncio.sleep(planned_s)
         seconds = time.monotonic() - began
         return (self._count("ok") - before) / seconds, (time.thread_time() - cpu_s) / seconds

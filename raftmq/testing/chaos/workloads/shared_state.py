@@ -143,7 +143,8 @@ class Load:
     async def batches_due(self, rate: float, batch: int = 1) -> AsyncIterator[int]:
         """Yield the number of batches that are due at `rate` records per second, until the load ends."""
         loop = asyncio.get_running_loop()
-        last, owed = loop.time(), 0.0
+        last = loop.time()
+        owed = 0.0
         while await self.pause(TICK_S):
             now = loop.time()
             # Do not catch up after a stall of the event loop, because a burst would hide the end of the stall.

@@ -69,7 +69,8 @@ def _client(endpoint: str, timeout_s: int) -> Any:
 
 
 def start(plan: SqsClients, load: Load, number: int, seed: int) -> None:
-    is_made, queue = asyncio.Event(), WatchedQueue(load, GROUP)
+    is_made = asyncio.Event()
+    queue = WatchedQueue(load, GROUP)
     for i in range(plan.senders):
         node = NodeChoice(load.sqs_endpoints, i, plan.senders)
         sender = _Sender(plan, load, f"sender-{number + 1}.{i + 1}", node, random.Random(f"{seed}/{number}/s{i}"))
@@ -139,7 +140,8 @@ class _Sender(_Program):
                 await self._send(values)
 
     async def _send(self, values: list[int]) -> None:
-        recorder, entries = self.load.recorder, list(map(self._entry, values))
+        recorder = self.load.recorder
+        entries = list(map(self._entry, values))
         op = recorder.invoke("send", client=self.name, partition=self.load.partition_name(0), values=values)
         while not (is_sent := await self._attempt(entries)):
             if not (await self.load.pause(BACK_OFF_S) and self.plan.fifo):
@@ -198,9 +200,11 @@ class _Worker(_Program):
         answer = await self._ask(
             "receive_message", MaxNumberOfMessages=BATCH_MAX, WaitTimeSeconds=WAIT_S, AttributeNames=["All"]
         )
-        messages, partition = [], self.load.partition_name(0)
+        messages = []
+        partition = self.load.partition_name(0)
         for message in answer.get("Messages", ()):
-            handle, attributes = message["ReceiptHandle"], message["Attributes"]
+            handle = message["ReceiptHandle"]
+            attributes = message["Attributes"]
             lease, offset, _ = unpack_token(base64.b64decode(handle)[-_TOKEN_BYTES:])
             about = {"queue": GROUP, "client": self.name, "partition": partition, "offset": offset, "lease": lease}
             told = {
@@ -215,7 +219,8 @@ class _Worker(_Program):
     async def _work(self, messages: Sequence[_Message]) -> None:
         """Process the messages. Those that finish immediately are deleted in one batch."""
         done: list[tuple[_Message, int]] = []
-        words, weights = list(WORDS), list(WORDS.values())
+        words = list(WORDS)
+        weights = list(WORDS.values())
         for position, message in enumerate(messages):
             word = "delete" if self.load.stopping.is_set() else self.rng.choices(words, weights)[0]
             goes_on = word == "delete" or await self._delete(done) or not self.plan.fifo
@@ -256,7 +261,8 @@ class _Worker(_Program):
         return bool(seconds) and await self._delete([self._finished(message)])
 
     async def _change(self, message: _Message, seconds: int) -> None:
-        recorder, alone = self.load.recorder, 1_000_000 * seconds
+        recorder = self.load.recorder
+        alone = 1_000_000 * seconds
         until = recorder.now_us + alone
         message.until = min(message.until, until)
         op = recorder.invoke("verdict", **message.about, verdict="extend", alone=alone)

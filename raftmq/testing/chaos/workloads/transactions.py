@@ -64,7 +64,8 @@ class TransactionLoop:
         self.number += 1
         sent: list[Sent] = []
         is_given_up = self.rng.random() < self.plan.given_up
-        outcome, reason = "info", "CANCELLED"
+        outcome = "info"
+        reason = "CANCELLED"
         try:
             with self.load.attempt(self.name), suppress(Abort):
                 async with client.transaction(self.name, timeout_ms=TIMEOUT_MS) as transaction:
@@ -82,7 +83,8 @@ class TransactionLoop:
             self._settle(sent, outcome, reason)
 
     async def _send(self, transaction: Transaction, name: str, sent: list[Sent]) -> None:
-        load, value = self.load, self.load.recorder.new_value()
+        load = self.load
+        value = self.load.recorder.new_value()
         partition = self.rng.randrange(load.partitions)
         op = load.recorder.invoke("send", client=name, partition=load.partition_name(partition), values=[value])
         sent.append(Sent(op, value, asyncio.get_running_loop().create_future()))
@@ -90,7 +92,8 @@ class TransactionLoop:
 
     def _settle(self, sent: list[Sent], outcome: str, reason: str) -> None:
         """Record the outcome of the transaction, which is also that of its records."""
-        recorder, load = self.load.recorder, self.load
+        recorder = self.load.recorder
+        load = self.load
         for one in sent:
             if outcome == "ok":
                 receipt = one.receipt.result()

@@ -24,7 +24,8 @@ from raftmq.testing.clients.queue_worker import Action, ErraticWorker, Kind, Tim
 
 UNAVAILABLE_TIMEOUT_MS = 20_000
 READ_TIMEOUT_MS = 30_000
-BACKOFF_FIRST_MS, BACKOFF_MAX_MS = 200, 1_500
+BACKOFF_FIRST_MS = 200
+BACKOFF_MAX_MS = 1_500
 HANDS = 6
 """The number of messages that an ordinary worker processes concurrently."""
 ACTIONS: Sequence[tuple[Action, int]] = (
@@ -140,7 +141,8 @@ class WatchedQueue:
             load.recorder.write("queue-counts", queue=self.name, partition=partition, **numbers)
 
     async def _read_state(self, client: Client, partition: int, state: str) -> None:
-        load, offset = self.load, 0
+        load = self.load
+        offset = 0
         while True:
             messages, following = await client.queues.peek(
                 load.topic,
@@ -172,7 +174,11 @@ class _Worker(ErraticWorker):
 
     def __init__(self, plan: WorkQueue, load: Load, group: str, name: str, kind: str, rng: random.Random) -> None:
         super().__init__(rng, plan.lease_ms, TIMING)
-        self.plan, self.load, self.group, self.name, self.kind = plan, load, group, name, kind
+        self.plan = plan
+        self.load = load
+        self.group = group
+        self.name = name
+        self.kind = kind
 
     async def run(self) -> None:
         load = self.load

@@ -84,7 +84,8 @@ def _has_processed_since(history: History, since: int) -> bool:
 
 def _unexcused_s(history: History, source: str, begin: int, end: int) -> float:
     """Return the seconds between two times during which no fault was active and no killed consumer blocked `source`."""
-    counted, reached = 0, begin
+    counted = 0
+    reached = begin
     for first, last in sorted([*history.fault_spans, *find_takeovers(history, source)]):
         counted += max(0, min(first, end) - reached)
         reached = max(reached, last)

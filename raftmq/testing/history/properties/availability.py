@@ -34,11 +34,13 @@ def availability(history: History, bounds: Bounds) -> Findings:
     unavailable for at least that long.
     """
     found = Findings()
-    most, least = bounds.unavailable_s_max, bounds.unavailable_s_min
+    most = bounds.unavailable_s_max
+    least = bounds.unavailable_s_min
     if most is not None and all(end - begin <= most * 1e6 for begin, end in history.fault_spans):
         most = None  # no outage can be that long
     for partition, outage in longest_in_faults(history).items():
-        name, when = history.name(partition), f"from {seconds(outage.begin)} to {seconds(outage.end)}"
+        name = history.name(partition)
+        when = f"from {seconds(outage.begin)} to {seconds(outage.end)}"
         found.examined += (most is not None) + (least is not None)
         if most is not None and outage.seconds > most:
             violation = (
@@ -58,7 +60,8 @@ def availability(history: History, bounds: Bounds) -> Findings:
 
 def longest_in_faults(history: History) -> dict[int, Outage]:
     """Return the longest outage during faults, for each partition that had records to acknowledge."""
-    spans, found = history.fault_spans, {}
+    spans = history.fault_spans
+    found = {}
     if not spans:
         return {}
     for partition, all_outages in outages(history).items():

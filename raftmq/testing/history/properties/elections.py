@@ -33,7 +33,8 @@ def elections(history: History, bounds: Bounds) -> Findings:
 
     Every term that a leader logs or reports counts as one election, and so does every earlier term without a winner.
     """
-    found, most = Findings(), bounds.elections_max
+    found = Findings()
+    most = bounds.elections_max
     if most is None:
         return found
     for partition, elections in in_faults(history).items():
@@ -55,7 +56,8 @@ def elections(history: History, bounds: Bounds) -> Findings:
 
 def _is_excused(history: History, election: Election) -> bool:
     """Whether the machine stalled long enough before the election to have delayed the leader's heartbeats."""
-    begin, end = election.since - GRACE_PERIOD_US, election.time + GRACE_PERIOD_US
+    begin = election.since - GRACE_PERIOD_US
+    end = election.time + GRACE_PERIOD_US
     return STALLS_COUNT * history.stalled_s(begin, election.time) > (end - begin) / 1e6
 
 

@@ -163,7 +163,8 @@ def group_owners(history: History) -> Findings:
                     f"{group.name}, {partition}: {other.member} and {ownership.member} both own the partition in epoch "
                     f"{ownership.epoch}"
                 )
-        owners, position = group.owners_of(partition), 0
+        owners = group.owners_of(partition)
+        position = 0
         for given in group.given:
             if given.partition != partition or not given.is_timely:
                 continue
@@ -228,7 +229,8 @@ def _committed(group: Group, partition: str, gaps: dict[int, int], found: Findin
     commits = sorted(
         (commit for commit in group.commits if commit.partition == partition), key=lambda commit: commit.invoked
     )
-    reached, position = 0, 0
+    reached = 0
+    position = 0
     ahead = dict(gaps)
     """Processed records beyond a gap: the first offset of each range, and the offset after the range."""
     for commit in commits:

@@ -38,7 +38,8 @@ def measure(history: History) -> Latency | None:
     """Measure the latencies, or return None if no fault was healed."""
     if not history.fault_spans or history.fault_spans[-1][1] == NEVER:
         return None
-    sends, healed = history.sends, history.fault_spans[-1][1]
+    sends = history.sends
+    healed = history.fault_spans[-1][1]
     warm, first = _baseline_span(history)
     acknowledged = sorted(
         (returned, (returned - invoked) / 1000)
@@ -56,7 +57,8 @@ def measure(history: History) -> Latency | None:
     ends = range(first, max(warm, first - BASELINE_US) + WINDOW_US - 1, -WINDOW_US)
     windows = [ms for end in ends if (ms := percentile(end - WINDOW_US, end)) is not None]
     before = median_high(windows) if windows else percentile(warm, first)
-    back, limit_ms = None, 2 * max(before or 0, NOISE_MS)
+    back = None
+    limit_ms = 2 * max(before or 0, NOISE_MS)
     for begin in range(healed, max(healed, last - WINDOW_US // 2), WINDOW_US // 4) if before is not None else ():
         now = percentile(begin, begin + WINDOW_US)
         if now is not None and now <= limit_ms:

@@ -26,7 +26,8 @@ def offset_agreement(history: History) -> Findings:
     for partition, log in history.final.items():
         for offset, value in zip(log.offset, log.value, strict=True):
             known[partition].learn(offset, value)
-    sends, polls = history.sends, history.polls
+    sends = history.sends
+    polls = history.polls
     for partition, offset, value, outcome in zip(
         sends.partition, sends.offset, sends.value, sends.outcome, strict=True
     ):
@@ -99,14 +100,16 @@ def no_lost_write(history: History, bounds: Bounds) -> Findings:
 
     At the end of the run, it is at the offset of its receipt, or retention has moved the log start past that offset.
     """
-    found, sends = Findings(), history.sends
+    found = Findings()
+    sends = history.sends
     unplaced: dict[int, int] = {}
     for row, outcome in enumerate(sends.outcome):
         log = history.final.get(sends.partition[row])
         if outcome != Outcome.OK or log is None:
             continue
         found.examined += 1
-        value, offset = sends.value[row], sends.offset[row]
+        value = sends.value[row]
+        offset = sends.offset[row]
         if offset < 0:
             unplaced[value] = row
         elif (offset >= log.start or not bounds.retention_bytes) and (there := log.at(offset)) != value:
@@ -146,7 +149,8 @@ def read_whole(history: History) -> Findings:
 
     Unlike the rest of `delivered`, this also holds if consumers stopped early.
     """
-    found, sends = Findings(), history.sends
+    found = Findings()
+    sends = history.sends
     ends: dict[int, int] = {}
     for partition, offset, outcome in zip(sends.partition, sends.offset, sends.outcome, strict=True):
         if outcome == Outcome.OK:
@@ -211,7 +215,8 @@ def no_phantom(history: History) -> Findings:
 
 def _judge(history: History, found: Findings, partition: int, value: int, offset: int, time: int) -> None:
     found.examined += 1
-    row, sends = history.sent_row(value), history.sends
+    row = history.sent_row(value)
+    sends = history.sends
     where = f"{history.name(partition)} offset {offset}"
     if row < 0:
         found.add(f"{where}: {history.value(value)} was never sent")
@@ -231,7 +236,8 @@ def no_dirty_read(history: History, bounds: Bounds) -> Findings:
 
     A record that a consumer received is at the same offset at the end of the run, unless retention has removed it.
     """
-    found, polls = Findings(), history.polls
+    found = Findings()
+    polls = history.polls
     for partition, offset, value, time in zip(polls.partition, polls.offset, polls.value, polls.time, strict=True):
         log = history.final.get(partition)
         if log is None or (offset < log.start and bounds.retention_bytes):
@@ -248,7 +254,8 @@ def no_dirty_read(history: History, bounds: Bounds) -> Findings:
 
 def batch_atomicity(history: History) -> Findings:
     """L12. A batch is stored completely or not at all, with its records at consecutive offsets and in order."""
-    found, sends = Findings(), history.sends
+    found = Findings()
+    sends = history.sends
     stored = array("q", [-1]) * len(sends)
     for partition, log in history.final.items():
         if partition in history.copies:

@@ -119,7 +119,8 @@ def resources(history: History) -> Findings:
         if before is usage:
             continue
         for name, more in ALLOWED_INCREASE.items():
-            was, now = getattr(before, name), getattr(usage, name)
+            was = getattr(before, name)
+            now = getattr(usage, name)
             found.examined += 1
             if now > 1.05 * was + more:
                 found.add(

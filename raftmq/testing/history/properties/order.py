@@ -15,7 +15,8 @@ def real_time_order(history: History) -> Findings:
 
     A record that was sent after another one was acknowledged has the higher offset, whichever producers sent them.
     """
-    found, sends = Findings(), history.sends
+    found = Findings()
+    sends = history.sends
     rows = [row for row, outcome in enumerate(sends.outcome) if outcome == Outcome.OK and sends.offset[row] >= 0]
     by_return = sorted(rows, key=sends.returned.__getitem__)
     highest: dict[int, int] = {}
@@ -45,7 +46,8 @@ def producer_order(history: History) -> Findings:
 
     This holds for all acknowledged records and, for an idempotent producer, also for those with an unknown outcome.
     """
-    found, sends = Findings(), history.sends
+    found = Findings()
+    sends = history.sends
     last: dict[tuple[int, int], int] = {}
     for row, outcome in enumerate(sends.outcome):
         if outcome == Outcome.OK and sends.offset[row] >= 0:
@@ -142,7 +144,8 @@ def poll_order(history: History) -> Findings:
 
     Within a session, offsets grow by one, none is repeated, and none that is in the log is skipped.
     """
-    found, polls = Findings(), history.polls
+    found = Findings()
+    polls = history.polls
     last = {reader: offset - 1 for reader, offset in history.positions.items()}
     for reader, partition, offset, time in zip(polls.reader, polls.partition, polls.offset, polls.time, strict=True):
         before = last.get((reader, partition))

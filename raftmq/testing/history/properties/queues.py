@@ -191,7 +191,8 @@ def _deliveries(queue: Queue, deliveries: Sequence[Delivery], found: Findings) -
         last = max(last, delivery.attempt)
         may_repeat = queue.attempts_repeat and all(each.outcome != Outcome.OK for each in queue.said(delivery))
         low, high = _failed(queue, delivery)
-        least, most = least + low, most + high
+        least = least + low
+        most = most + high
 
 
 def _failed(queue: Queue, delivery: Delivery) -> tuple[int, int]:

@@ -56,7 +56,8 @@ def growth(history: History) -> Findings:
         if not history.bulk.retained:
             limits["disk_bytes"] = _disk_allowance(_between(history.sends.invoked, early[0].time, late[-1].time))
         for name, allowed in limits.items():
-            before, after = _minimum(early, name), _minimum(late, name)
+            before = _minimum(early, name)
+            after = _minimum(late, name)
             if before is not None and after is not None:
                 has_tasks |= name == "tasks"
                 _compare(found, f"node {node} (process {pid}): {name.replace('_', ' ')}", before, after, allowed)

@@ -114,7 +114,8 @@ def _check_listings(found: Findings, known: list[_Known], listings: Iterable[Top
             last = there[action].get(name)  # a later change may have replaced or removed the state
             if last is not None and min(last.end, last.until) <= listing.invoked:
                 del there[action][name]
-        made, deleted = there["create"], there["delete"]
+        made = there["create"]
+        deleted = there["delete"]
         found.examined += len(made) + len(deleted)
         for names, known_of, wrong in (
             (made.keys() - listing.topics.keys(), made, "created at {}, was not listed"),

@@ -17,7 +17,8 @@ def damage_a_file(node: SimNode, others: Iterable[SimNode], rng: Random) -> bool
     """Flip a bit of a file, erase a sector or its end, or remove it. Return False if there is no suitable file."""
     if node.node_core is None or node.store.has_failed:
         return False
-    files, others = node.store.disk.files, list(others)
+    files = node.store.disk.files
+    others = list(others)
     candidates = [
         (replica.id, file_name(replica.generation, segment.number), segment)
         for replica in node.core.replicas.groups.values()
@@ -27,7 +28,8 @@ def damage_a_file(node: SimNode, others: Iterable[SimNode], rng: Random) -> bool
     rng.shuffle(candidates)
     for group, name, segment in candidates:
         if name in files.names() and any(_keeps_a_copy(other, group, segment) for other in others):
-            position, kind = rng.randrange(segment.length), rng.random()
+            position = rng.randrange(segment.length)
+            kind = rng.random()
             if kind < 0.55:
                 files.flip(name, position, rng.randrange(8))
             elif kind < 0.85:
@@ -45,7 +47,8 @@ def _keeps_a_copy(node: SimNode, group: GroupId, segment: Segment) -> bool:
     replica = None if node.node_core is None or node.store.has_failed else node.core.replicas.group(group)
     if replica is None or not replica.status.is_running or replica.row.suspect or replica.node.membership.outgoing:
         return False
-    found, stored_until = node.core.controller.image.partition(group), replica.node.persisted_index
+    found = node.core.controller.image.partition(group)
+    stored_until = replica.node.persisted_index
     if replica.me not in (replica.node.membership.voters if found is None else found[1].replicas_after):
         return False
     if not replica.row.raft_start <= segment.first_index < segment.next_index <= stored_until + 1:

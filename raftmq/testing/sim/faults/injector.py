@@ -349,7 +349,8 @@ class Faults:
 
     def _slow_reads(self, step: Step) -> bool:
         node = self._victim(step)
-        fast, node.speed.read = node.speed.read, SLOW_READ
+        fast = node.speed.read
+        node.speed.read = SLOW_READ
         self._later(step.length, setattr, node.speed, "read", fast)
         return fast != SLOW_READ
 
@@ -404,7 +405,8 @@ class Faults:
         """Starve one node or all of them of CPU time for a long period."""
         rng = Random(f"starved {step.picks}")
         nodes = self._nodes if step.picks[0] % 4 else [self._victim(step)]
-        longest, end = self._cluster.plan.election_ms * (300 + step.picks[1] % 2_000), self._agenda.now + step.length
+        longest = self._cluster.plan.election_ms * (300 + step.picks[1] % 2_000)
+        end = self._agenda.now + step.length
 
         def wait(node: SimNode) -> None:
             process = node.process
@@ -478,7 +480,8 @@ class Faults:
         return self._cut([(other, victim) for other in others], step)
 
     def _one_link(self, step: Step) -> bool:
-        a, b = self._some_node(step.picks[0]).number, self._some_node(step.picks[1]).number
+        a = self._some_node(step.picks[0]).number
+        b = self._some_node(step.picks[1]).number
         return self._cut([(a, b)] if step.picks[0] & 16 else [(a, b), (b, a)], step)
 
     def _bridge(self, step: Step) -> bool:
@@ -486,7 +489,8 @@ class Faults:
         nodes = self._nodes
         bridge = step.picks[0] % len(nodes)
         rest = [node.number for position, node in enumerate(nodes) if position != bridge]
-        left, right = rest[: len(rest) // 2], rest[len(rest) // 2 :]
+        left = rest[: len(rest) // 2]
+        right = rest[len(rest) // 2 :]
         return self._cut([pair for a in left for b in right for pair in ((a, b), (b, a))], step)
 
     def _ring(self, step: Step) -> bool:
@@ -496,7 +500,8 @@ class Faults:
 
     def _flapping(self, step: Step) -> bool:
         """Cut and restore a link at about the period of an election."""
-        a, b = self._some_node(step.picks[0]).number, self._some_node(step.picks[0] + 1).number
+        a = self._some_node(step.picks[0]).number
+        b = self._some_node(step.picks[0] + 1).number
         period = max(20_000, self._cluster.plan.election_ms * (200 + step.picks[1] % 1200))
 
         def flap(left: int) -> None:
@@ -521,7 +526,8 @@ class Faults:
         return True
 
     def _lossy_calls(self, step: Step) -> bool:
-        conditions, usual = self._network.conditions, self._cluster.plan.conditions.call_loss
+        conditions = self._network.conditions
+        usual = self._cluster.plan.conditions.call_loss
         conditions.call_loss = 0.3
         self._later(step.length, setattr, conditions, "call_loss", usual)
         return True
@@ -589,7 +595,8 @@ class Faults:
 
         This imitates an attempt that the coordinator had given up on.
         """
-        rng, assemblies = Random(f"late ends {step.picks}"), self._cluster.assemblies
+        rng = Random(f"late ends {step.picks}")
+        assemblies = self._cluster.assemblies
 
         def again(end: TransactionEnd) -> None:
             for node in self._cluster.serving(end.raft_group):
@@ -638,7 +645,8 @@ def _can_detect_rollback(other: SimNode, node: SimNode, copy: Disk) -> bool:
 
     It can if it has stored an epoch of that disk which is missing from the copy.
     """
-    witness, disk = other.store.identity.store_id, node.store.identity.store_id
+    witness = other.store.identity.store_id
+    disk = node.store.identity.store_id
     held = EpochsRow.decode(other.store.disk.node_value(EPOCHS_KEY)).witnessed.get(disk)
     shown = EpochsRow.decode(copy.node_value(EPOCHS_KEY)).shown.get(witness)
     return held is not None and (shown is None or held not in (shown.confirmed, shown.pending))

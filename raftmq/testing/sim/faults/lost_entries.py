@@ -116,7 +116,8 @@ class LostEntries:
 
 def _applied_in_intact_files(node: SimNode, group: GroupId) -> dict[LogIndex, Segment]:
     """Return the entries of a replica that its stored state covers and that undamaged files hold, with their files."""
-    row, found = node.durable.rows[group], dict[LogIndex, Segment]()
+    row = node.durable.rows[group]
+    found = dict[LogIndex, Segment]()
     with suppress(StorageError):
         with node.store.intact():
             applied = load_machine(machine_of, row, node.store).applied_index
@@ -130,7 +131,8 @@ def _applied_in_intact_files(node: SimNode, group: GroupId) -> dict[LogIndex, Se
 def _flip_a_bit(node: SimNode, group: GroupId, index: LogIndex, segment: Segment, rng: Random) -> None:
     """Damage an entry's header or payload, and drop its copy in memory."""
     generation = node.durable.rows[group].generation
-    entry, name = node.peek(generation, index), file_name(generation, segment.number)
+    entry = node.peek(generation, index)
+    name = file_name(generation, segment.number)
     node.store.disk.files.damage(name, rng.choice((entry.row, entry.payload)) or entry.row, rng.randrange(1 << 16))
     node.logs.reader.forget(name)
     node.was_damaged()

@@ -68,7 +68,8 @@ class Members:
         leader = self._controller()
         if leader is None:
             return "the controller has no leader"
-        image, operations = leader.core.controller.image, leader.core.operations
+        image = leader.core.controller.image
+        operations = leader.core.operations
         if self._newcomer is not None and self._newcomer.number in image.nodes:
             self._cluster.checker.states["nodes added"] = 1
         if running := image.running():
@@ -143,7 +144,8 @@ class Members:
         return self._operate(lambda operations: operations.balance(TIMEOUT_MS))
 
     def _resize(self, step: Step) -> bool:
-        image, plan = self._image(), self._cluster.plan
+        image = self._image()
+        plan = self._cluster.plan
         if image is None or not image.topics:
             return False
         name = sorted(image.topics)[step.picks[0] % len(image.topics)]
@@ -206,7 +208,8 @@ class Members:
             elif self._healing and (topic := _half_resized(image)):
                 self._set_factor(topic.name, min(topic.replication_factor, image.hosts))
             else:
-                self._lost, again = None, self._healing
+                self._lost = None
+                again = self._healing
         elif image is not None and self._healing and self._lost is not None:
             # An operation that needs the lost disk would wait forever, and would block the repair of the node.
             waiting = [known.id for known in image.running() if known.kind is not OperationKind.REPAIR_NODE]

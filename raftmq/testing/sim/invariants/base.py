@@ -54,7 +54,8 @@ class ReplicaObservation:
     """The state machine and its applied index."""
 
     def __post_init__(self) -> None:
-        replica, raft = self.group, self.group.node
+        replica = self.group
+        raft = self.group.node
         self.applied, self.log_start = (
             (replica.machine, replica.machine.applied_index),
             replica.machine.log_start_offset,

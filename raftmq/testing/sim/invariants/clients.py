@@ -94,7 +94,8 @@ class ServedMetadata(Invariant):
     def _write(
         self, process: NodeProcess, version: int, nodes: tuple[int, ...], topics: dict[str, TopicLayout], digest: str
     ) -> None:
-        info, time = process.info, self._oracle.new_time()
+        info = process.info
+        time = self._oracle.new_time()
         known = time, info.node, self._number(process), info.boot, version, nodes, topics
         self._oracle.record.metadata.append(
             Metadata(*known, is_last=False, store=info.store, is_exact=True, digest=digest)

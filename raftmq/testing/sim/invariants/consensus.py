@@ -369,7 +369,8 @@ class Configurations(Invariant):
         self._started_over: set[tuple[ReplicaId, Generation]] = set()
 
     def saw(self, sight: ReplicaObservation) -> None:
-        row, replica = sight.group.row, (sight.group.me, sight.generation)
+        row = sight.group.row
+        replica = (sight.group.me, sight.generation)
         if row.damaged is not None:
             self._started_over.add(replica)
         known = row.memberships[row.memberships[0][0] == 0 and replica in self._started_over :]

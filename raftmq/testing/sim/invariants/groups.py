@@ -82,12 +82,14 @@ class EqualGroups(Invariant):
         machine = sight.group.machine
         if not isinstance(machine, GroupsMachine) or machine.applied_index == 0 or not sight.has_applied:
             return
-        states, state = self._states.setdefault(sight.group_id, {}), _state(machine)
+        states = self._states.setdefault(sight.group_id, {})
+        state = _state(machine)
         where = f"group {sight.group_id} at applied index {machine.applied_index}: {sight.group.me}"
         first = states.get(machine.applied_index)
         if first is None:
             states[machine.applied_index] = state
-            rows, again = machine.all_rows(), GroupsMachine()
+            rows = machine.all_rows()
+            again = GroupsMachine()
             again.restore(rows)
             self.require(
                 _state(again) == state and again.all_rows() == rows,

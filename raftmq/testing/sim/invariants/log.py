@@ -151,8 +151,10 @@ class LogStart(Invariant):
         """The index up to which retention entries were checked, and the highest log start that they request."""
 
     def saw(self, sight: ReplicaObservation) -> None:
-        replica, machine = sight.group, sight.group.machine
-        before, log_start = sight.before, sight.log_start
+        replica = sight.group
+        machine = sight.group.machine
+        before = sight.before
+        log_start = sight.log_start
         if before is not None and before.process is sight.process:
             if log_start < before.log_start:
                 self.violated(f"{sight}: the log start offset decreased to {log_start}")
@@ -227,7 +229,8 @@ class LogStart(Invariant):
             return
         if not _is_bound(image, found[0]):
             return
-        topic, last = found[0], history.holding(Offset(start - 1))
+        topic = found[0]
+        last = history.holding(Offset(start - 1))
         retention_ms, retention_bytes = retention_of(topic)
         if retention_ms and last.wall_ms <= trim.wall_ms - retention_ms:
             return
@@ -273,7 +276,8 @@ class Receipts(Invariant):
 
     def saw(self, sight: ReplicaObservation) -> None:
         if sight.role is Role.LEADER:
-            membership, sizes = sight.group.node.membership, self._sizes.setdefault(sight.group_id, {})
+            membership = sight.group.node.membership
+            sizes = self._sizes.setdefault(sight.group_id, {})
             size = max(len(membership.voters), len(membership.outgoing))
             sizes[size] = max(sight.last, sizes.get(size, sight.last))
 

@@ -97,7 +97,8 @@ class Topics(Invariant):
         happened = self._happened[action, name]
         answered = [(since, change) for since, change in asked if change.answer is Answer.OK]
         for since, change in answered:
-            times, clients = sum(at > since for at in happened), sum(other >= since for other, _ in answered)
+            times = sum(at > since for at in happened)
+            clients = sum(other >= since for other, _ in answered)
             self.require(
                 times >= clients,
                 f"{clients} clients that asked after entry {since} were told that '{action} {name}' succeeded, but it "
@@ -221,7 +222,8 @@ class EqualImages(Invariant):
         for index in range(len(self._images), machine.applied_index + 1):
             self._reference.apply(self._history.entry(LogIndex(index)))
             self._images.append(self._reference.image)
-        image, expected = machine.image, self._images[machine.applied_index]
+        image = machine.image
+        expected = self._images[machine.applied_index]
         if image != expected:
             names = [field.name for field in fields(MetadataImage)]
             differing = [name for name in names if getattr(image, name) != getattr(expected, name)]

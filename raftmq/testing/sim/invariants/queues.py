@@ -101,14 +101,16 @@ class NoVanish(Invariant):
                     self._check(judged, partition, group, offsets)
 
     def _check(self, judged: QueueOutcome, partition: Partition, group: Group, offsets: list[int]) -> None:
-        state, truth = group.state, judged.truths[named(partition)]
+        state = group.state
+        truth = judged.truths[named(partition)]
         lost = sorted(group.lost.items())
         self.require(not lost, f"{judged.history.name}, {partition}: {lost[:1]}")
         done = acknowledged(judged.history, named(partition), group)
         for offset in offsets:
             if offset in done or offset in state.open:
                 continue  # an unfinished message is parked or not due yet; see ``queue_workers``
-            settings, closed_ms = judged.plan.settings, group.closed_at.get(offset, NEVER)
+            settings = judged.plan.settings
+            closed_ms = group.closed_at.get(offset, NEVER)
             has_expired = offset in truth.expires or (
                 offset < state.expired_below and _is_too_old(settings, truth, offset, closed_ms)
             )
@@ -397,7 +399,8 @@ class DeadLetters(Invariant):
         self.require(not unknown, f"{unknown[:1]}: the message was never parked, but is among the dead letters")
 
     def _check(self, judged: QueueOutcome, partition: Partition, group: Group, final: Final) -> set[LetterOf]:
-        where, copied = named(partition), set[LetterOf]()
+        where = named(partition)
+        copied = set[LetterOf]()
         originals = {offset: record for offset, record, _ in stored(final.logs[partition][0])}
         given_up = final.oracle.record.given_up.get(where, set())
         for offset in sorted({*group.parkings, *group.routed, *group.state.parked.offsets}):
@@ -407,7 +410,8 @@ class DeadLetters(Invariant):
                 letters or offset not in group.state.parked.offsets or offset in given_up,
                 f"{of}: the message is parked, but was not copied to the dead-letter topic",
             )
-            said, most = group.routed[offset], group.parkings[offset]
+            said = group.routed[offset]
+            most = group.parkings[offset]
             alone = [] if judged.plan.settings.dead_letter_exchange else letters
             self.require(
                 said <= len(letters) and sum(letter.reason not in UNWORKED for letter in alone) <= most,

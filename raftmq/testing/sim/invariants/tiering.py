@@ -25,8 +25,11 @@ class EvictedRecords:
         The replica's manifest must name an object for each record from its log start on. From `newest_start` on, which
         is the highest log start of any replica, the object must exist and hold the committed entries.
         """
-        replica, objects = sight.group, sight.process.object_store.objects
-        manifest, offset, end = replica.manifest, sight.log_start, replica.row.anchor.offset
+        replica = sight.group
+        objects = sight.process.object_store.objects
+        manifest = replica.manifest
+        offset = sight.log_start
+        end = replica.row.anchor.offset
         assert manifest is not None
         inputs = (
             replica,

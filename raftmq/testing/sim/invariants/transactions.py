@@ -62,7 +62,8 @@ class StableEnd(Invariant):
             )
 
     def saw(self, sight: ReplicaObservation) -> None:
-        machine, known = sight.group.machine, self._partitions.get(sight.group_id)
+        machine = sight.group.machine
+        known = self._partitions.get(sight.group_id)
         if known is None or not isinstance(machine, PartitionMachine) or machine.applied_index >= len(known.ends):
             return
         stable = known.ends[machine.applied_index]
@@ -139,10 +140,12 @@ class EqualCoordinators(Invariant):
         machine = sight.group.machine
         if not isinstance(machine, TransactionsMachine) or machine.applied_index == 0 or not sight.has_applied:
             return
-        at, state = (sight.group_id, machine.applied_index), dict(machine.transactions)
+        at = (sight.group_id, machine.applied_index)
+        state = dict(machine.transactions)
         if at not in self._states:
             self._states[at] = state
-            again, rows = TransactionsMachine(), machine.all_rows()
+            again = TransactionsMachine()
+            rows = machine.all_rows()
             again.restore(rows)
             self.require(
                 again.transactions == state
@@ -190,14 +193,16 @@ class OneFate(Invariant):
         """Check the messages that transactions acknowledged, and return their number."""
         truth = replay(log)
         done = {offset for group in truth.groups.values() for offset in group.transacted}
-        tried, billed = set[int](), dict[int, Unit]()
+        tried = set[int]()
+        billed = dict[int, Unit]()
         for unit in counting:
             for (where, offset), is_sure in unit.acknowledged.items():
                 if where != partition:
                     continue
                 tried.add(offset)
                 if is_sure:
-                    first, what = billed.setdefault(offset, unit), f"{partition} offset {offset}"
+                    first = billed.setdefault(offset, unit)
+                    what = f"{partition} offset {offset}"
                     self.require(first is unit, f"{what} is acknowledged by {first.name}, and by {unit.name}")
                     self.require(
                         offset in done or offset < truth.gone_below, f"{unit.name} is committed, but {what} is not done"
@@ -210,9 +215,11 @@ class OneFate(Invariant):
 
     def _counted_offsets(self) -> set[int]:
         """Replay the group coordinators' logs, and return every offset that a consumer group ever committed."""
-        topic, counted = self._histories.metadata().topics.get(GROUPS_TOPIC), set[int]()
+        topic = self._histories.metadata().topics.get(GROUPS_TOPIC)
+        counted = set[int]()
         for partition in () if topic is None else topic.partitions:
-            history, machine = self._histories.of(partition.group), GroupsMachine()
+            history = self._histories.of(partition.group)
+            machine = GroupsMachine()
             for index in range(1, len(history.chains)):
                 machine.apply(history.entry(LogIndex(index)))
                 for group in machine.groups.values():

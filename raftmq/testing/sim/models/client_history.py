@@ -228,7 +228,8 @@ class Oracle:
             expected += 1
         session += expected != following
         reader = self.record.readers.of(f"{client} of {named(partition)} session {session}")
-        at, value = self.record.partitions.of(named(partition)), self._number(record.value or b"")
+        at = self.record.partitions.of(named(partition))
+        value = self._number(record.value or b"")
         self.record.positions.setdefault((reader, at), expected)
         self.record.polls.add(reader, at, self.new_time(), record.offset, value, 0)
         self._positions[client, partition] = session, record.offset + 1
@@ -290,9 +291,11 @@ class Oracle:
         return change
 
     def changed(self, change: TopicChange, topic_id: int = 0) -> None:
-        change.answer, change.topic_id = Answer.OK, topic_id
+        change.answer = Answer.OK
+        change.topic_id = topic_id
         self.counts[f"topics {change.action}d"] += 1
-        change.told.returned, change.told.outcome = self.new_time(), Sure.OK
+        change.told.returned = self.new_time()
+        change.told.outcome = Sure.OK
         change.told.topics = {change.name: topic_id} if topic_id else {}
         self._heard(change)
 

@@ -112,7 +112,8 @@ class HeldLeases:
             held.deadline, held.is_own = deadline, not held.is_single
 
     def _settled(self, op: Settle, offset: int, status: Status, tick: int, *, takes_late: bool) -> None:
-        held, is_taken = self._holder(offset, tick), status not in (Status.LEASE_EXPIRED, Status.DUPLICATE)
+        held = self._holder(offset, tick)
+        is_taken = status not in (Status.LEASE_EXPIRED, Status.DUPLICATE)
         may_be_late = takes_late and op.kind is SettleKind.ACK
         if op.kind is SettleKind.ACK and is_taken:
             self._acked.add(offset)

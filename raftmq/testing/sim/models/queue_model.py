@@ -232,7 +232,8 @@ class QueueLog:
 
 def replay(entries: Iterable[LogEntry]) -> QueueLog:
     """Apply a whole log, from its first entry on."""
-    truth, machine = QueueLog(), PartitionMachine()
+    truth = QueueLog()
+    machine = PartitionMachine()
     for entry in entries:
         before = {queue_id: _places(group) for queue_id, group in machine.queues.groups.items()}
         frontiers = {queue_id: group.frontier for queue_id, group in machine.queues.groups.items()}

@@ -83,7 +83,8 @@ class TransactionHistory:
 
     def sending(self, unit: Unit, send: Send) -> int:
         """Record the start of a send, and return its index in the transaction."""
-        send.answer, send.reason = Answer.FAILED, "not committed"
+        send.answer = Answer.FAILED
+        send.reason = "not committed"
         unit.sends.append((send, None))
         return len(unit.sends) - 1
 
@@ -103,7 +104,8 @@ class TransactionHistory:
         """Record a commit request. From now on, the transaction may be committed whatever the response is."""
         unit.outcome = Outcome.INFO
         for send, _ in unit.sends:
-            send.answer, send.reason = Answer.UNKNOWN, "the end is in doubt"
+            send.answer = Answer.UNKNOWN
+            send.reason = "the end is in doubt"
 
     def committed(self, unit: Unit) -> None:
         unit.outcome = Outcome.OK
@@ -117,4 +119,5 @@ class TransactionHistory:
         unit.outcome = Outcome.FAIL
         self.counts["transactions aborted"] += 1
         for send, _ in unit.sends:
-            send.answer, send.reason = Answer.FAILED, "aborted"
+            send.answer = Answer.FAILED
+            send.reason = "aborted"

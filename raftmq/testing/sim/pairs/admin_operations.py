@@ -86,7 +86,8 @@ class Operator:
             context.features.append(feature)
 
     async def _create(self, task: Task) -> None:
-        context, plan = self._context, self._context.plan
+        context = self._context
+        plan = self._context.plan
         groups = context.queue_groups()
         settings: dict[str, Any] = {
             name: value for feature in context.features for name, value in feature.topic_settings.items()
@@ -129,7 +130,8 @@ class Operator:
 
     async def _move_replica(self, task: Task) -> None:
         """Start a move. The number of attempts is limited, because the spare node may have been drained."""
-        context, rng = self._context, task.rng
+        context = self._context
+        rng = task.rng
         for _ in range(20):
             with context.tolerating_errors():
                 topic = await task.client.admin.describe_topic(TOPIC, timeout_ms=context.timeout_ms)
@@ -145,9 +147,11 @@ class Operator:
 
     async def _back_up(self, task: Task) -> None:
         """Take backups, with the code of ``raftmq backup``, until one is complete."""
-        context, client = self._context, task.client
+        context = self._context
+        client = task.client
         for attempt in count():
-            backup, directory = Request(invoked=context.now()), self._directory(str(attempt))
+            backup = Request(invoked=context.now())
+            directory = self._directory(str(attempt))
             with context.tolerating_errors():
                 taking = BackupJob(client.backups, directory, context.wall_ms)
                 if not (await taking.run("sim", client.cluster_id)).missing:

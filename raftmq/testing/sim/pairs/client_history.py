@@ -47,7 +47,8 @@ class Request:
     outcome: Outcome = Outcome.INFO
 
     def succeeded(self, now: int) -> None:
-        self.returned, self.outcome = now, Outcome.OK
+        self.returned = now
+        self.outcome = Outcome.OK
 
     def failed(self, now: int, error: errors.RaftmqError) -> None:
         self.returned, self.outcome = now, outcome_of(error)

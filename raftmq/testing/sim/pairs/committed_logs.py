@@ -80,7 +80,8 @@ def topic_logs(histories: Histories, name: str = TOPIC) -> list[TopicLogs]:
 
 def first_committed_offsets(histories: Histories, topic_id: int) -> dict[int, int]:
     """Return the offset at which the consumer group began, for each partition of a topic that it has begun to read."""
-    coordinators, first = histories.metadata().topics.get(GROUPS_TOPIC), dict[int, int]()
+    coordinators = histories.metadata().topics.get(GROUPS_TOPIC)
+    first = dict[int, int]()
     for coordinator in () if coordinators is None else coordinators.partitions:
         machine = GroupsMachine()
         for entry in _entries(histories, coordinator.group):

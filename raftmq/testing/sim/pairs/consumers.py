@@ -50,7 +50,8 @@ class TokenWorker:
         context = self._context
         request = queue_pb2.ReceiveRequest(max_messages=4, max_wait=to_duration(WAIT_MS), fill=True)
         while True:
-            asked, messages = context.now(), []
+            asked = context.now()
+            messages = []
             with context.tolerating_errors():
                 messages = (await self._call(rpc_methods.RECEIVE, request, WAIT_MS)).messages
             await asyncio.gather(*[self._handle(wire, asked) for wire in messages])
@@ -58,7 +59,8 @@ class TokenWorker:
                 await asyncio.sleep(RETRY_PAUSE_S)
 
     async def _handle(self, wire: queue_pb2.QueueMessage, asked: int) -> None:
-        context, rng = self._context, self._task.rng
+        context = self._context
+        rng = self._task.rng
         headers = [(header.name, header.value) for header in wire.record.headers]
         message = Message(id_in(headers), wire.partition, wire.offset, wire.append_time_ms // 1000)
         delivery = Delivery(self._group, message, asked, context.now(), wire.attempt, wire.first_delivery_time_ms)
@@ -83,8 +85,10 @@ class TokenWorker:
 
     async def _lease_alone(self, delivery: Delivery, token: bytes) -> None:
         """Shorten or prolong the lease of one message, and then either acknowledge it or let the lease expire."""
-        context, rng = self._context, self._task.rng
-        lease_ms, asked = int(context.plan.lease_ms * rng.choice((0, 0.5, 3))), context.now()
+        context = self._context
+        rng = self._task.rng
+        lease_ms = int(context.plan.lease_ms * rng.choice((0, 0.5, 3)))
+        asked = context.now()
         request = queue_pb2.ExtendRequest(tokens=[token], lease=to_duration(lease_ms), alone=True)
         await self._settle(rpc_methods.EXTEND, request)
         context.counts["per-message leases set"] += 1
@@ -112,7 +116,8 @@ class TokenWorker:
             raise grpc_status.from_message(failure.error)
 
     async def _call(self, method: Any, request: Any, wait_ms: int = 0) -> Any:
-        request.topic, request.group = TOPIC, self._group
+        request.topic = TOPIC
+        request.group = self._group
         channel = self._task.rng.choice(self._context.cluster.channels())
         return await channel.call(method, request, timeout_ms=wait_ms + self._context.timeout_ms)
 
@@ -162,7 +167,8 @@ class Member:
 
     async def run(self) -> None:
         """Read until the process is killed. After an error, and now and then without one, leave and join again."""
-        context, task = self._context, self._task
+        context = self._context
+        task = self._task
         while True:
             with context.tolerating_errors():
                 asked = context.now()
@@ -182,7 +188,9 @@ class Member:
         return consumer
 
     async def _handle(self, consumer: GroupConsumer, record: ConsumedRecord, asked: int) -> None:
-        context, task, message = self._context, self._task, message_of(record)
+        context = self._context
+        task = self._task
+        message = message_of(record)
         context.journal.deliveries.append(Delivery(CONSUMER_GROUP_NAME, message, asked, context.now()))
         await task.rest(task.rng.choice((0.0, 0.0, 0.3)) * context.plan.pause_ms / 1000)
         may_transact = TRANSACTIONS in context.features and record.key != RESULT_KEY and not task.stopping()

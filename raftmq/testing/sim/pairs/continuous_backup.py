@@ -29,19 +29,23 @@ SPOILED_SHARE = 0.15
 
 async def run(context: Context, task: Task, directory: Path) -> Request:
     """Download a complete, incremental restore point to `directory`, and return when it was taken."""
-    rng, client = task.rng, task.client
+    rng = task.rng
+    client = task.client
     store = SimObjectStore(rng, latency_s=0.001, timeout_s=0.05)
     faults = store.faults = StoreFaults.all_at(rng.choice((0.0, 0.01, 0.03)))
-    spoiling, is_spoiled = Random(f"spoiled objects {context.cluster.plan.seed}"), False
+    spoiling = Random(f"spoiled objects {context.cluster.plan.seed}")
+    is_spoiled = False
     key = rng.choice((None, Key(bytes(32))))
     backup: ContinuousBackup | None = None
     points_left = rng.randint(2, 5)
     while True:
         if backup is None or rng.random() < RESTART_SHARE:
             backup = ContinuousBackup(client.backups, store, "sim", client.cluster_id, context.wall_ms, key, rng=rng)
-            backup.keep_ms, backup.pack_bytes = 1, PACK_BYTES
+            backup.keep_ms = 1
+            backup.pack_bytes = PACK_BYTES
         backup.full_every_ms = 0 if rng.random() < 0.1 else DAY_MS
-        request, taken = Request(invoked=context.now()), list[Taken]()
+        request = Request(invoked=context.now())
+        taken = list[Taken]()
         with context.tolerating_errors(), suppress(StoreUnavailable):
             taken.append(await backup.take())
             request.succeeded(context.now())

@@ -104,7 +104,11 @@ def _draw_features(rng: Random) -> tuple[Feature, ...]:
 
 
 def _make_room(rng: Random, plan: Plan, features: Collection[Feature]) -> None:
-    plan.topics, plan.producers, plan.thin, plan.named, plan.published = {}, [], [], [], []
+    plan.topics = {}
+    plan.producers = []
+    plan.thin = []
+    plan.named = []
+    plan.published = []
     plan.churn, plan.retention = False, RetentionPlan()
     plan.heartbeat_ms = max(plan.heartbeat_ms, 50)
     plan.election_ms = max(plan.election_ms, 10 * plan.heartbeat_ms)
@@ -117,8 +121,10 @@ def _make_room(rng: Random, plan: Plan, features: Collection[Feature]) -> None:
         plan.tail_bytes = 0  # otherwise evicted records would still be read from memory
     if any(feature.needs_wall_clock for feature in features):
         plan.steps = [step for step in plan.steps if step.kind != "wall_jump"]
-    before, plan.safety = plan.safety, rng.randrange(1_200_000, 2_500_000)
+    before = plan.safety
+    plan.safety = rng.randrange(1_200_000, 2_500_000)
     if rng.random() < CALM_SHARE:
         plan.steps = plan.steps[::3]
-        plan.conditions, plan.sync = NetworkConditions(latency=(100, 1_500)), (300, 3_000)
+        plan.conditions = NetworkConditions(latency=(100, 1_500))
+        plan.sync = (300, 3_000)
     plan.steps = [replace(step, at=step.at * plan.safety // before) for step in plan.steps]

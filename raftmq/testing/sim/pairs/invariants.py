@@ -108,7 +108,8 @@ class Checks:
             record = self._stored.get(write.id)
             if write.transaction is None or (record is None and write.id in self._deleted_ids):
                 continue
-            outcome, is_visible = self._outcome(write), record is not None and record.is_visible
+            outcome = self._outcome(write)
+            is_visible = record is not None and record.is_visible
             must_be_visible = write.transaction in self._committed if outcome is Outcome.INFO else outcome is Outcome.OK
             _require(
                 is_visible == must_be_visible,
@@ -123,7 +124,8 @@ class Checks:
         It may miss what compaction can remove, and the start of a partition if a feature removes old records. Nothing
         removes the start of a topic with ``cleanup_policy=compact``.
         """
-        name, features = "P3 retention", self._context.features
+        name = "P3 retention"
+        features = self._context.features
         found = {message for message, _, _ in self._read.records}
         expected = [(r.message, r.key, r.value) for r in self._live.visible if r.message in found]
         for given, wanted in zip_longest(self._read.records, expected):
@@ -167,7 +169,8 @@ class Checks:
         """P6: Every queue and consumer group acknowledges or commits every readable record, and does so in at most one
         committed transaction."""
         name = "P6 completions"
-        attempted, transacted = set[tuple[str, Message]](), Counter[tuple[str, Message]]()
+        attempted = set[tuple[str, Message]]()
+        transacted = Counter[tuple[str, Message]]()
         for completion in self._journal.completions:
             key = completion.group, completion.message
             if completion.transaction is None:
@@ -196,7 +199,8 @@ class Checks:
 
         Leases are checked only if no clock runs more than 10 % fast, with a margin for that.
         """
-        name, plan = "P7 timing", self._context.cluster.plan
+        name = "P7 timing"
+        plan = self._context.cluster.plan
         for delivery in self._journal.deliveries:
             record = self._stored.get(delivery.message.id)
             if delivery.attempt and record is not None and record.message == delivery.message and record.deliver_at_ms:
@@ -231,7 +235,8 @@ class Checks:
 
     def _is_dropped(self, record: Stored) -> bool:
         """Return whether ``overflow=drop_oldest`` may have removed a record, even for a batch that was later lost."""
-        partition, offset = record.message.partition, record.message.offset
+        partition = record.message.partition
+        offset = record.message.offset
         not_stored = len(self._journal.writes) - len(self._stored)
         lost_batch = min(max(not_stored, BATCH_RECORDS_MAX), BURST_RECORDS)
         is_deep = self._live.ends[partition] + lost_batch - offset > DEPTH_RECORDS

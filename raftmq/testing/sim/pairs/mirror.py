@@ -160,7 +160,8 @@ class Mirroring:
 
         The source topic must already be drained.
         """
-        client, destination = task.client, Destination(task.client)
+        client = task.client
+        destination = Destination(task.client)
 
         async def is_complete() -> bool:
             with self._context.tolerating_errors():
@@ -211,7 +212,8 @@ class Mirroring:
         copies = {logs.topic.topic_id: logs for logs in topic_logs(self._context.cluster.checker.histories, COPY)}
         for read in self._promoted:
             self._check_read(read, copies[read.topic_id])
-        copy, original = copies[self._promoted[-1].topic_id], originals[-1]
+        copy = copies[self._promoted[-1].topic_id]
+        original = originals[-1]
         committed = {_place(record): _content(record) for record in original.visible}
         copied = {_place(record): _content(record) for record in copy.records}
         if wrong := [place for place, content in copied.items() if committed.get(place) != content]:
@@ -226,7 +228,8 @@ class Mirroring:
         self._context.counts["gaps mirrored"] += sum(copy.ends) - len(copied)
 
     def _check_read(self, read: _Read, logs: TopicLogs) -> None:
-        found, newest = set(read.records), logs.newest()
+        found = set(read.records)
+        newest = logs.newest()
         if len(found) < len(read.records) or not found <= set(map(_place, logs.records)):
             raise Violated(f"P9 mirror: a consumer of the copy read {read.records}, which differs from its log")
         for record in logs.records:

@@ -55,7 +55,8 @@ async def unapplied(context: Context) -> str:
     """Check that partitions apply the highest-priority policy, and that policies leave the settings configured on each
     work queue unchanged. Return a description of the first problem, or "".
     """
-    image, own = context.cluster.checker.histories.metadata(), context.queue_groups()
+    image = context.cluster.checker.histories.metadata()
+    own = context.queue_groups()
     policy, topic = max(image.policies.values(), key=lambda policy: policy.priority), image.topics[TOPIC]
     wanted = decode(policy.definition)["delivery-limit"] + 1
     for group in image.queue_groups_of(topic.topic_id):

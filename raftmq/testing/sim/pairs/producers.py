@@ -111,8 +111,10 @@ class Writer:
 
     async def transaction(self, body: Body, *, commits: bool, consumer: GroupConsumer | None = None) -> bool:
         """Run `body` in a transaction, and add the outcome to the request history. Returns whether it began."""
-        context, has_begun = self._context, False
-        request, number = Request(invoked=context.now()), len(context.journal.transactions)
+        context = self._context
+        has_begun = False
+        request = Request(invoked=context.now())
+        number = len(context.journal.transactions)
         context.journal.transactions.append(request)
         name = f"{self._task.name}-{self._generation}"
         try:
@@ -139,15 +141,18 @@ class Writer:
 
         Without bursts, consumers and retention keep the partitions so short that almost no run drops a record.
         """
-        context, rng = self._context, self._task.rng
+        context = self._context
+        rng = self._task.rng
         if DROP_OLDEST in context.features and rng.random() < BURST_SHARE:
             key = b"key %d" % rng.randrange(context.plan.keys)
             return [context.journal.write(context.now(), key) for _ in range(BURST_RECORDS)]
         return [self._draw() for _ in range(rng.randint(1, BATCH_RECORDS_MAX))]
 
     def _draw(self, transaction: int | None = None) -> Write:
-        context, rng = self._context, self._task.rng
-        key, is_tombstone = b"key %d" % rng.randrange(context.plan.keys), context.compacts and rng.random() < 0.3
+        context = self._context
+        rng = self._task.rng
+        key = b"key %d" % rng.randrange(context.plan.keys)
+        is_tombstone = context.compacts and rng.random() < 0.3
         return context.journal.write(context.now(), key, is_tombstone=is_tombstone, transaction=transaction)
 
     async def _pause(self) -> None:

@@ -25,7 +25,8 @@ def restored_cluster(original: SimCluster, directory: Path, nodes: int, pause_ms
     """
     old = original.plan
     plan = Plan(old.seed, nodes, min(nodes, old.replication_factor), old.heartbeat_ms, old.election_ms)
-    plan.conditions, plan.pairs = NetworkConditions(latency=(100, 1_500)), old.pairs
+    plan.conditions = NetworkConditions(latency=(100, 1_500))
+    plan.pairs = old.pairs
     plan.front_ends = old.front_ends
     plan.bucket = old.bucket
     cluster = SimCluster(plan)
@@ -46,7 +47,8 @@ def restored_cluster(original: SimCluster, directory: Path, nodes: int, pause_ms
         for row in store.replicas():
             lost = [entry.index for entry in store.scan_headers(row.generation, row.raft_start) if entry.is_placeholder]
             known = max(lost, default=LogIndex(row.raft_start - 1))
-            before, history = original.checker.histories.of(row.group), cluster.checker.histories.of(row.group)
+            before = original.checker.histories.of(row.group)
+            history = cluster.checker.histories.of(row.group)
             history.note(known, before.entry)
             history.given_up += before.given_up
         store.close()

@@ -79,7 +79,8 @@ class PairRun:
         """Start the clients, and schedule the operations for random times during the faults."""
         self._start_clients()
         if feature_catalog.TIERED in self._context.features:
-            cluster, plan = self._cluster, self._cluster.plan
+            cluster = self._cluster
+            plan = self._cluster.plan
             tiering.schedule_faults(cluster.bucket, cluster.agenda, Random(f"store faults {plan.seed}"), plan.safety)
         for feature, operation in self._operator.operations.items():
             if feature in self._context.features:
@@ -104,7 +105,8 @@ class PairRun:
 
     def _spawn(self, name: str, work: Work[T]) -> asyncio.Task[T]:
         """Run `work` with a connected client, in a process of its own."""
-        cluster, name = self._cluster, self._context.name_prefix + name.replace(" ", "-")
+        cluster = self._cluster
+        name = self._context.name_prefix + name.replace(" ", "-")
         process, client = cluster.client(name)
         task = Task(name, client, cluster.checker.oracle, Random(f"pairs {name} {cluster.plan.seed}"))
         self._tasks.append((process, task))
@@ -192,7 +194,9 @@ class PairRun:
     async def _drain(self, task: Task) -> FinalRead:
         """P8: Nothing is stuck. Consumers catch up, every partition accepts a record, and retention and compaction
         finish."""
-        context, client, writer = self._context, task.client, Writer(self._context, task)
+        context = self._context
+        client = task.client
+        writer = Writer(self._context, task)
         if feature_catalog.DEPTH_LIMIT in context.features and feature_catalog.TRANSACTIONS in context.features:
             await self._until(partial(self._backlog, client))
             await writer.abort_into(0, feature_catalog.DEPTH_RECORDS - 1)
@@ -306,7 +310,8 @@ class PairRun:
             cluster.close()
 
     def _count_evidence(self, logs: Sequence[TopicLogs]) -> None:
-        context, counts = self._context, self._context.counts
+        context = self._context
+        counts = self._context.counts
         counts["records in deleted topics"] += sum(len(deleted.records) for deleted in logs[:-1])
         counts["calls refused for the depth limit"] += self._cluster.network.rejections[QueueFull.reason]
         for process in self._cluster.processes:

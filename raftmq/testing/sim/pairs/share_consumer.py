@@ -52,16 +52,20 @@ class ShareConsumer:
             await asyncio.sleep(RETRY_PAUSE_S)
 
     async def _run_session(self) -> None:
-        context, rng = self._context, self._task.rng
+        context = self._context
+        rng = self._task.rng
         await self._call(ApiKey.FIND_COORDINATOR, coordinator_keys=[self._group])
         await self._call(ApiKey.SHARE_GROUP_HEARTBEAT, subscribed_topic_names=[TOPIC])
         (topic,) = (await self._call(ApiKey.METADATA, topics=[{"name": TOPIC}], allow_auto_topic_creation=False)).topics
         partitions = [{"partition_index": partition.partition_index} for partition in topic.partitions]
-        topics, epoch = [{"topic_id": topic.topic_id, "partitions": partitions}], 0
+        topics = [{"topic_id": topic.topic_id, "partitions": partitions}]
+        epoch = 0
         for _ in range(FETCHES_MAX):
-            asked, limits = context.now(), {"max_records": rng.choice((1, 4)), "max_wait_ms": WAIT_MS}
+            asked = context.now()
+            limits = {"max_records": rng.choice((1, 4)), "max_wait_ms": WAIT_MS}
             response = await self._call(ApiKey.SHARE_FETCH, share_session_epoch=epoch, topics=topics, **limits)
-            messages, epoch = list(_messages(response)), epoch + 1
+            messages = list(_messages(response))
+            epoch = epoch + 1
             context.journal.deliveries += [Delivery(self._group, one, asked, context.now()) for one in messages]
             if not messages or (not self._task.stopping() and rng.random() < 0.1):
                 return
@@ -98,7 +102,8 @@ class ShareConsumer:
 def _messages(response: Any) -> Iterator[Message]:
     for partition in (partition for topic in response.responses for partition in topic.partitions):
         for batch in kafka_batch.split_batches(partition.records):
-            stored, base_offset = kafka_batch.read_batch(batch), int.from_bytes(batch[:8], "big")
+            stored = kafka_batch.read_batch(batch)
+            base_offset = int.from_bytes(batch[:8], "big")
             for position, record in enumerate(kafka_batch.record_set(stored.records, stored.header.count).records):
                 number = id_in((header.name, header.value) for header in record.headers)
                 yield Message(number, partition.partition_index, base_offset + position, record.timestamp_ms // 1000)

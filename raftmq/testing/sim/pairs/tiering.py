@@ -19,7 +19,8 @@ def schedule_faults(store: SimObjectStore, agenda: Agenda, rng: Random, micros: 
     """Let the store pass through a few states, such as an outage or expired credentials, and recover after `micros`."""
 
     def change(faults: StoreFaults, latency_s: float) -> None:
-        store.faults, store.latency_s = faults, latency_s
+        store.faults = faults
+        store.latency_s = latency_s
 
     store.timeout_s, usual_s = TIMEOUT_S, store.latency_s
     for _ in range(rng.randint(1, 4)):

@@ -122,7 +122,9 @@ def _is_of_clocks(step: Step) -> bool:
 
 
 def _make_room(rng: Random, plan: Plan) -> None:
-    plan.thin, plan.named, plan.published = [], [], []
+    plan.thin = []
+    plan.named = []
+    plan.published = []
     plan.churn, plan.consumers, plan.retention = False, 0, RetentionPlan()
     plan.heartbeat_ms = rng.choice((50, 100, 100))
     plan.election_ms = 10 * plan.heartbeat_ms
@@ -136,7 +138,8 @@ def _make_room(rng: Random, plan: Plan) -> None:
             burst=rng.choice((1, 2)),
         )
     ]
-    before, plan.safety = plan.safety, max(plan.safety, rng.randrange(1_500_000, 3_000_000))
+    before = plan.safety
+    plan.safety = max(plan.safety, rng.randrange(1_500_000, 3_000_000))
     plan.steps = [replace(step, at=step.at * plan.safety // before) for step in plan.steps]
 
 
@@ -149,7 +152,8 @@ def _lives(rng: Random, safety: int, session_ms: int) -> list[Life]:
         instance = f"instance-{number}" if rng.random() < 0.3 else ""
         while at < safety:
             length = rng.randrange(safety // 4, safety)
-            nap, oversleeps = (0, 0), 0
+            nap = (0, 0)
+            oversleeps = 0
             match rng.randrange(5):
                 case 0:
                     nap = at + rng.randrange(length), int(session_ms * rng.choice((500, 1_500, 2_000)))

@@ -42,7 +42,8 @@ class Overload:
             self._cluster.agenda.after(length * part // PARTS, self._look, part)
 
     def _look(self, part: int) -> None:
-        terms, before = self._newest_terms(), self._terms
+        terms = self._newest_terms()
+        before = self._terms
         replaced = [group for group, term in terms.items() if term > before.get(group, term) + 1]
         if replaced:
             raise Violated(f"overload: Raft groups {replaced} changed leaders repeatedly although no node was down")
@@ -50,7 +51,8 @@ class Overload:
         acknowledged = sum(send.answer is Answer.OK for send in sends)
         if part > 1 and acknowledged == self._acknowledged:
             raise Violated("overload: no record was acknowledged since the previous check")
-        self._terms, self._acknowledged = before or terms, acknowledged
+        self._terms = before or terms
+        self._acknowledged = acknowledged
 
     def _newest_terms(self) -> dict[GroupId, Term]:
         terms: dict[GroupId, Term] = {}

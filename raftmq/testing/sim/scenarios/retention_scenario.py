@@ -110,7 +110,8 @@ class History:
             f"the log of group {replica.id} begins at index {start}, but only {len(self.chains) - 1} entries were "
             "committed"
         )
-        chains, terms = self.chains[:start], self.terms[:start]
+        chains = self.chains[:start]
+        terms = self.terms[:start]
         anchor = replica.row.anchor
         assert anchor.chain == CHAIN_LOST or (chains[-1], terms[-1]) == (anchor.chain, anchor.term), (
             f"the log of group {replica.id} on {replica.me} begins at index {start}, after an entry that differs from "
@@ -134,7 +135,8 @@ class History:
         if not stored.is_placeholder:
             return stored
         entry = self.entry(stored.index)
-        start, end = max(entry.base_offset, log_start), entry.next_offset
+        start = max(entry.base_offset, log_start)
+        end = entry.next_offset
         assert start >= end or any(start in named and end <= named.stop for named in self.given_up), (
             f"there is a placeholder for entry {entry.index}, although its records {start} to {end - 1} were neither "
             "deleted nor given up"
@@ -177,7 +179,8 @@ class Histories:
 
     def images(self, after: MetadataImage | None = None) -> Iterator[MetadataImage]:
         """Yield the metadata after each committed entry of the controller, from the start or following `after`."""
-        history, image = self.of(CONTROLLER_GROUP), MetadataImage() if after is None else after
+        history = self.of(CONTROLLER_GROUP)
+        image = MetadataImage() if after is None else after
         for index in range(image.version + 1, len(history.chains)):
             entry = history.entry(LogIndex(index))
             if entry.kind is EntryKind.COMMAND:
@@ -257,7 +260,8 @@ def draw_depth(rng: Random, topic: str) -> DepthPlan | None:
     """Generate a random backlog limit for a topic, in two runs out of five."""
     if rng.random() >= 0.4:
         return None
-    overflow, by_bytes = rng.choice(POLICIES), rng.random() < 0.3
+    overflow = rng.choice(POLICIES)
+    by_bytes = rng.random() < 0.3
     return DepthPlan(
         topic,
         overflow,
@@ -286,7 +290,8 @@ def too_deep(plan: DepthPlan, entries: Sequence[LogEntry]) -> str:
     A leader uses the state that it had applied when it accepted a batch, and a seek or a redrive can lower a group's
     position. The check therefore uses the most advanced position among the entries just before the batch.
     """
-    machine, lows = PartitionMachine(), deque([0], IN_FLIGHT)
+    machine = PartitionMachine()
+    lows = deque([0], IN_FLIGHT)
     behind: deque[LogEntry] = deque()
     factor = SAMPLED_UP_TO if plan.overflow == "sample" else 1
     for entry in entries:

@@ -172,7 +172,8 @@ class Plan:
     def tune(self, node_core: NodeCore) -> None:
         """Apply this simulation's settings to a node that is about to start."""
         truncation = node_core.controller.truncation
-        truncation.log_bytes_max, truncation.held_bytes_max = self.metadata_log_bytes, self.metadata_held_bytes
+        truncation.log_bytes_max = self.metadata_log_bytes
+        truncation.held_bytes_max = self.metadata_held_bytes
         node_core.state_upkeep.paged_from = self.paged_from
         self.retention.tune(node_core)
         if self.segments is not None:
@@ -377,8 +378,11 @@ def _work_on_queues(rng: Random, plan: Plan) -> None:
         replace(producer, topic=topic, partitions=plan.topics[topic], pause_ms=rng.choice((30.0, 80.0)), burst=4)
         for producer in plan.producers[:1]
     ]
-    plan.thin, plan.named, plan.published = [], [], []
-    plan.consumers, plan.churn = 1, False
+    plan.thin = []
+    plan.named = []
+    plan.published = []
+    plan.consumers = 1
+    plan.churn = False
     lease = max(queue.settings.lease_ms for queue in plan.queues)
     plan.safety = max(plan.safety, min(6 * lease, 2_000) * 1000)
     if any(step.kind == "wall_jump" for step in plan.steps):

@@ -109,15 +109,19 @@ def _make_room(rng: Random, plan: Plan) -> None:
     plan.topics = {ORDERS: partitions}
     plan.producers = [replace(plan.producers[0], topic=ORDERS, partitions=partitions, pause_ms=300.0, burst=2)]
     plan.thin = [replace(thin, topic=ORDERS, partitions=partitions, pause_ms=100.0) for thin in plan.thin[:1]]
-    plan.named, plan.published, plan.churn = [], [], False
+    plan.named = []
+    plan.published = []
+    plan.churn = False
     if plan.retention.forgets:
         plan.retention = replace(plan.retention, size_bytes=max(500, plan.retention.size_bytes))
     else:
         plan.retention = RetentionPlan()
-    before, plan.safety = plan.safety, max(plan.safety, rng.randrange(1_500_000, 4_000_000))
+    before = plan.safety
+    plan.safety = max(plan.safety, rng.randrange(1_500_000, 4_000_000))
     if rng.random() < CALM:
         plan.safety, plan.steps = rng.randrange(600_000, 1_200_000), plan.steps[::4]
-        plan.conditions, plan.sync = NetworkConditions(latency=(100, 1_500)), (300, 3_000)
+        plan.conditions = NetworkConditions(latency=(100, 1_500))
+        plan.sync = (300, 3_000)
     plan.steps = [replace(step, at=step.at * plan.safety // before) for step in plan.steps]
 
 
@@ -127,7 +131,8 @@ def draw_lives(rng: Random, safety: int) -> tuple[UserLife, ...]:
     """
     lives: list[UserLife] = []
     for number in range(rng.choice((1, 2, 2))):
-        at, keeps_epoch = rng.randrange(safety // 5), rng.random() < 0.4
+        at = rng.randrange(safety // 5)
+        keeps_epoch = rng.random() < 0.4
         while at < safety:
             length = rng.randrange(safety // 5, safety)
             nap = (at + rng.randrange(length), rng.randrange(safety // 10, safety)) if rng.random() < 0.3 else (0, 0)

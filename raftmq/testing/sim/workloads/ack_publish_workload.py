@@ -108,7 +108,8 @@ class ResultPublisher:
 
         Returns False if nothing happened, in which case all messages but the first are certainly still held.
         """
-        task, attempt = self._task, self._make(messages)
+        task = self._task
+        attempt = self._make(messages)
         task.oracle.counts["publications of several messages"] += 1
         if task.rng.random() < (0.05 if task.stopping() else 0.5):
             task.oracle.counts["publications that overlap"] += 1
@@ -119,7 +120,8 @@ class ResultPublisher:
         return await self._ask(worker, attempt)
 
     def _make(self, messages: Sequence[QueueMessage]) -> _Attempt:
-        task, rng = self._task, self._task.rng
+        task = self._task
+        rng = self._task.rng
         partition = Partition(messages[0].topic, messages[0].partition)
         acks = rng.choice((Acks.ALL, Acks.ALL, Acks.QUORUM))
         values = []
@@ -141,7 +143,8 @@ class ResultPublisher:
         results = tuple([send.value for send in attempt.sends])
         settlements = [settlement(message, "ack", self._now(), results) for message in attempt.messages]
         self._history.settlements += settlements
-        doubtful, attempt.in_doubt = attempt.in_doubt, True
+        doubtful = attempt.in_doubt
+        attempt.in_doubt = True
         for send in attempt.sends:
             send.answer = Answer.OK if send.answer is Answer.OK else Answer.UNKNOWN
         try:
@@ -160,7 +163,8 @@ class ResultPublisher:
 
     def _end(self, settlements: Sequence[Settlement], outcome: Outcome) -> None:
         for settlement in settlements:
-            settlement.returned, settlement.outcome = self._now(), outcome
+            settlement.returned = self._now()
+            settlement.outcome = outcome
 
     def _published(self, attempt: _Attempt, receipt: BatchReceipt) -> None:
         oracle = self._task.oracle
@@ -177,7 +181,8 @@ class ResultPublisher:
         oracle.counts["publications told as duplicates"] += receipt.duplicate
 
     def _refused(self, attempt: _Attempt, settlements: Sequence[Settlement], error: RaftmqError) -> bool:
-        oracle, surely_not = self._task.oracle, outcome_of(error) is Outcome.FAIL
+        oracle = self._task.oracle
+        surely_not = outcome_of(error) is Outcome.FAIL
         oracle.counts[f"publication {error.reason}" + ("" if surely_not else " or not")] += 1
         oracle.counts["publications with other records refused"] += error.field == "records"
         if not (surely_not and attempt.in_doubt):  # otherwise an earlier call may have been applied
@@ -195,7 +200,8 @@ class ResultPublisher:
                 f"{send} was acknowledged, but a retry reports that other messages had used its deduplication keys"
             )
             if not attempt.in_doubt:
-                send.answer, send.reason = Answer.FAILED, "done before"
+                send.answer = Answer.FAILED
+                send.reason = "done before"
         for position, settlement in enumerate(settlements):
             self._end([settlement], Outcome.OK if position in known else Outcome.FAIL)
         return len(known) == len(settlements)
@@ -204,7 +210,8 @@ class ResultPublisher:
 def settlement(message: QueueMessage, kind: str, now: int, results: tuple[bytes, ...] = ()) -> Settlement:
     """Return the history entry for a worker's request to acknowledge, release, retry or dead-letter a message, or to
     extend its lease."""
-    partition, lease = Partition(message.topic, message.partition), unpack_token(message.token).lease
+    partition = Partition(message.topic, message.partition)
+    lease = unpack_token(message.token).lease
     return Settlement(kind, named(partition), message.offset, lease, now, results=results)
 
 

@@ -56,7 +56,9 @@ def draw_compaction(rng: Random, plan: Plan) -> CompactionPlan | None:
     """Draw the compaction plan of this seed, if it has one, and reduce the other clients of `plan`."""
     if rng.random() >= SHARE:
         return None
-    plan.producers, plan.thin, plan.consumers = plan.producers[:1], [], 1
+    plan.producers = plan.producers[:1]
+    plan.thin = []
+    plan.consumers = 1
     return CompactionPlan(
         keys=rng.choice((2, 5, 20)),
         deleted=rng.choice((0.1, 0.3)),
@@ -146,7 +148,9 @@ class CompactionWorkload:
 
     async def read(self, task: Task) -> None:
         """Scan the topic repeatedly, with small and large fetches that each go to a different node."""
-        channels, rng, at = self._cluster.channels(), task.rng, 0
+        channels = self._cluster.channels()
+        rng = task.rng
+        at = 0
         while not task.stopping():
             try:
                 answer = await self._fetch(rng.choice(channels), at, rng.choice((1, 100, 0)))
@@ -199,7 +203,8 @@ class CompactionWorkload:
         return ""
 
     async def _whole(self, channel: SimChannel) -> list[Keyed]:
-        at, found = 0, list[Keyed]()
+        at = 0
+        found = list[Keyed]()
         while True:
             answer = await self._fetch(channel, at, 0)
             found += self._oracle.keyed_reads[-1].records

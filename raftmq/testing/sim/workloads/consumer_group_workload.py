@@ -301,7 +301,9 @@ class Member:
 
     async def _process(self, consumer: GroupConsumer, records: Sequence[ConsumedRecord]) -> None:
         self._is_working = True
-        history, plan, rng = self._history, self._plan, self._rng
+        history = self._history
+        plan = self._plan
+        rng = self._rng
         member = consumer.member_id
         key = Partition(records[0].topic, records[0].partition)
         for record in records:
@@ -311,7 +313,8 @@ class Member:
         for record in records:
             history.processed(member, key, record.offset)
         if self._oversleeps and not self._group.is_over:
-            length, self._oversleeps = self._oversleeps, 0
+            length = self._oversleeps
+            self._oversleeps = 0
             history.counts["members overslept"] += 1
             await oversleep(consumer, lambda: asyncio.sleep(length / 1_000_000))
         elif plan.commit == "manual" and (self._group.is_over or rng.random() < 0.5):

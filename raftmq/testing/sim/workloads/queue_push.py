@@ -54,7 +54,8 @@ def push_client(cluster: SimCluster, process: Process) -> Client:
         return PushChannel(cluster.network, process, NodeId(address.port - CLIENT_PORT))
 
     addresses = ",".join(f"n{node}:{CLIENT_PORT + node}" for node in cluster.nodes)
-    retry, pool = RetryPolicy(rng=process.rng), ConnectionPool(None, connect)
+    retry = RetryPolicy(rng=process.rng)
+    pool = ConnectionPool(None, connect)
     return Client(addresses, connect_timeout_ms=20_000, retry=retry, address_map=None, pool=pool)
 
 

@@ -60,7 +60,8 @@ class QueueWorkers:
         administrator.
         """
         for plan in self._plans:
-            partitions, pause_ms = self._cluster.plan.topics[plan.topic], self._cluster.plan.election_ms
+            partitions = self._cluster.plan.topics[plan.topic]
+            pause_ms = self._cluster.plan.election_ms
             client(f"o{plan.group}", partial(queue_workload.tend, plan=plan, partitions=partitions, pause_ms=pause_ms))
             for _ in range(plan.workers):
                 if plan.idle_ms:
@@ -89,10 +90,12 @@ class QueueWorkers:
         self._workers.append((process, task, plan, self._cluster.spawn(process, whole())))
 
     def _befall(self, plan: QueuePlan, fault: WorkerFault) -> None:
-        cluster, mine = self._cluster, [worker for worker in self._workers if worker[2] is plan and worker[0].is_alive]
+        cluster = self._cluster
+        mine = [worker for worker in self._workers if worker[2] is plan and worker[0].is_alive]
         if self._is_over or not mine:
             return
-        process, length = mine[fault.pick % len(mine)][0], fault.length
+        process = mine[fault.pick % len(mine)][0]
+        length = fault.length
         cluster.note("worker", f"{fault.kind} {process.name} for {length}")
         cluster.checker.states[f"workers: {fault.kind}"] += 1
         match fault.kind:
@@ -104,7 +107,8 @@ class QueueWorkers:
                     process.pause()
                     cluster.agenda.after(length, self._oversleeps, process, plan, cluster.agenda.now)
             case _:
-                network, how = cluster.network, (Cut.DROP, Cut.HOLD, Cut.REFUSE)[fault.pick % 3]
+                network = cluster.network
+                how = (Cut.DROP, Cut.HOLD, Cut.REFUSE)[fault.pick % 3]
                 for node in cluster.nodes:
                     if network.is_cut(process.number, node) is None:
                         network.cut(process.number, node, how)
@@ -116,7 +120,8 @@ class QueueWorkers:
 
     def _oversleeps(self, process: Process, plan: QueuePlan, since: int) -> None:
         """Resume a paused worker, and count its unacknowledged messages whose leases expired during the pause."""
-        now, history = self._cluster.agenda.now, self._cluster.checker.oracle.queues[plan.name]
+        now = self._cluster.agenda.now
+        history = self._cluster.checker.oracle.queues[plan.name]
         spoken = {settlement.token for settlement in history.settlements}
         mine = [
             delivery
@@ -196,7 +201,8 @@ class QueueWorkers:
         """Add the work queues' final states and histories to `final`, so that the invariants can check them."""
         if not self._plans:
             return
-        plan, checker = self._cluster.plan, self._cluster.checker
+        plan = self._cluster.plan
+        checker = self._cluster.checker
         final.may_lease_end_early = any(rate > 1000 for rate in plan.clock_rates) or any(
             step.kind in ("clock_rate", "clock_jump") for step in plan.steps
         )

@@ -107,7 +107,8 @@ class QueuePlan:
 def draw_queues(rng: Random, topics: Sequence[str], election_ms: int) -> list[QueuePlan]:
     """Generate random settings for one or two work queues on one topic."""
     topic = rng.choice(topics)
-    keys, special = rng.choice((0, 2, 6)), rng.choice((0.0, 0.0, 0.3))
+    keys = rng.choice((0, 2, 6))
+    special = rng.choice((0.0, 0.0, 0.3))
     return [_draw(rng, topic, f"q{number}", election_ms, keys, special) for number in range(rng.choice((1, 1, 2)))]
 
 
@@ -292,9 +293,11 @@ class Worker(ErraticWorker):
 
     async def work(self) -> None:
         """Run consecutive sessions until cancelled. Once the run is over, the worker makes no more mistakes."""
-        task, plan = self._task, self._plan
+        task = self._task
+        plan = self._plan
         for session in count():
-            hands, name = HONEST_HANDS if task.stopping() else plan.hands, f"{task.name}/{session}"
+            hands = HONEST_HANDS if task.stopping() else plan.hands
+            name = f"{task.name}/{session}"
             try:
                 async with task.client.queue(
                     plan.topic, plan.group, worker=name, prefetch=max(plan.prefetch, hands),
@@ -391,7 +394,8 @@ class Worker(ErraticWorker):
             fits = other.partition == message.partition and not is_result(other.value)
             (together if fits else apart).append(other)
         if len(together) == 1:
-            apart, together = together + apart, []
+            apart = together + apart
+            together = []
         await asyncio.gather(*(self.settle(message, "ack") for message in apart))
         if together and not await self._publisher.several(self._worker, together):
             await asyncio.gather(*(self.settle(message, "release") for message in together))
@@ -424,7 +428,8 @@ class Worker(ErraticWorker):
         said = settlement(message, kind, self._now())
         said.alone_us = None if alone_ms is None else 1000 * alone_ms
         self._history.settlements.append(said)
-        counts, key = self._task.oracle.counts, b""
+        counts = self._task.oracle.counts
+        key = b""
         if kind == "ack":
             key = self._publisher.key(message) or b"%d" % message.offset
             key = key if self._rng.random() < 0.2 else b""
@@ -444,7 +449,8 @@ class Worker(ErraticWorker):
 async def tend(task: Task, plan: QueuePlan, partitions: int, pause_ms: float) -> None:
     """Run administrative actions, such as pause, seek or redrive, on a work queue at random times, and resume it at
     the end."""
-    counts, rng = task.oracle.counts, task.rng
+    counts = task.oracle.counts
+    rng = task.rng
     while plan.tending and not task.stopping():
         await task.rest(rng.uniform(0.3, 1.5) * pause_ms / 1000)
         kind = rng.choice(plan.tending)
@@ -458,7 +464,8 @@ async def tend(task: Task, plan: QueuePlan, partitions: int, pause_ms: float) ->
 
 
 async def _tend(task: Task, plan: QueuePlan, kind: str, partitions: int, pause_ms: float) -> None:
-    queues, rng = task.client.queues, task.rng
+    queues = task.client.queues
+    rng = task.rng
     match kind:
         case "redrive":
             await queues.redrive(plan.topic, plan.group, timeout_ms=TIMEOUT_MS)
@@ -524,7 +531,8 @@ def draw_worker_faults(rng: Random, queues: Sequence[QueuePlan], safety: int) ->
     worker_faults: list[WorkerFault] = []
     for queue in queues:
         for _ in range(rng.randint(0, 4)):
-            kind, pick = rng.choice(KINDS), rng.randrange(1 << 16)
+            kind = rng.choice(KINDS)
+            pick = rng.randrange(1 << 16)
             length = int(queue.settings.lease_ms * rng.uniform(0.5, 2.5) * 1000)
             worker_faults.append(WorkerFault(rng.randrange(safety), queue.name, kind, length, pick))
     return worker_faults

@@ -100,9 +100,12 @@ def _unpacked(answer: Any) -> Iterator[Found]:
 
 async def follow(task: Task, channels: Sequence[SimChannel], partition: Partition, pause_ms: float) -> None:
     """Read from the start until the run is over, changing the node and the mode with each fetch."""
-    rng, at, expected = task.rng, 0, 0
+    rng = task.rng
+    at = 0
+    expected = 0
     while not task.stopping():
-        channel, way = rng.choice(channels), rng.choice(WAYS)
+        channel = rng.choice(channels)
+        way = rng.choice(WAYS)
         try:
             answer = await fetch(channel, partition, at, way, rng.choice((0, 50, 500)))
         except OffsetOutOfRange as error:
@@ -125,7 +128,8 @@ async def follow(task: Task, channels: Sequence[SimChannel], partition: Partitio
 
 async def read_whole(channel: SimChannel, partition: Partition, way: ReadMode) -> list[Found]:
     """Read a whole partition that has no open transaction. Raises RaftmqError if a fetch fails."""
-    at, found = 0, list[Found]()
+    at = 0
+    found = list[Found]()
     while True:
         try:
             answer = await fetch(channel, partition, at, way)

@@ -64,7 +64,8 @@ async def _send_under_id(
         acks=plan.acks.value,
         message_id=message_id,
     )
-    attempts, worst = 0, None
+    attempts = 0
+    worst = None
     while send.answer is not Answer.OK or task.rng.random() < 0.2:
         attempts += 1
         channel = task.rng.choice(channels)
@@ -113,7 +114,8 @@ class _NamedSender:
         self._done: list[Send] = []
 
     async def run(self, channels: Sequence[SimChannel]) -> None:
-        task, rng = self._task, self._task.rng
+        task = self._task
+        rng = self._task.rng
         while not task.stopping():
             chosen = [send for send, _ in self.open.values() if rng.random() < 0.7]
             for _ in range(rng.randint(0, 2) if len(self.open) < 4 else 0):
@@ -333,9 +335,11 @@ async def _send(task: Task, plan: StubClientPlan, partition: Partition, message_
 
 async def churn_bindings(task: Task, topics: Sequence[str], pause_ms: float) -> None:
     """Keep declaring, binding, unbinding and deleting exchanges that no record is routed to, as background noise."""
-    exchanges, rng = task.client.exchanges, task.rng
+    exchanges = task.client.exchanges
+    rng = task.rng
     while not task.stopping():
-        name, topic = rng.choice(NOISE), rng.choice(topics)
+        name = rng.choice(NOISE)
+        topic = rng.choice(topics)
         try:
             match rng.randrange(5):
                 case 0:

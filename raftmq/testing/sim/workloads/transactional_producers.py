@@ -158,7 +158,8 @@ class User:
         request.timeout.FromMilliseconds(self._plan.limit_ms)
         if before is not None and self._rng.random() < 0.7:
             request.producer_id, request.producer_epoch = before.producer_id, before.producer_epoch
-        claim, self._is_sure = self._history.taking_over(self.life.id), True
+        claim = self._history.taking_over(self.life.id)
+        self._is_sure = True
         if self._claim is not None and request.producer_id:
             claim.invoked = self._claim.invoked  # it keeps its producer id
         self._claim = claim
@@ -177,7 +178,10 @@ class User:
     def _next(self, answer: Any) -> types_pb2.Transaction:
         """Start a new transaction with the producer id and epoch from the coordinator's response, and return it."""
         self._history.told(self.name, self.life.id, answer.producer_id, answer.producer_epoch)
-        self._sequences, self._enlisted, self._is_sure, self._shunned = {}, set(), True, set()
+        self._sequences = {}
+        self._enlisted = set()
+        self._is_sure = True
+        self._shunned = set()
         return types_pb2.Transaction(
             id=self.life.id,
             producer_id=answer.producer_id,
@@ -188,12 +192,14 @@ class User:
     # -- one transaction ---------------------------------------------------------------------------------------------
 
     def _unit(self, transaction: types_pb2.Transaction, how: str = "") -> Unit:
-        name, self._opened = f"{self.life.id} of {self.name}{how}", self._cluster.agenda.now
+        name = f"{self.life.id} of {self.name}{how}"
+        self._opened = self._cluster.agenda.now
         return self._history.begins(name, transaction.producer_id, transaction.producer_epoch)
 
     async def _transact(self, transaction: types_pb2.Transaction) -> types_pb2.Transaction:
         """Run one transaction and return the next. Raises the errors after which an application must reinitialize."""
-        rng, plan = self._rng, self._plan
+        rng = self._rng
+        plan = self._plan
         unit = self._unit(transaction)
         within = [partition for partition in range(self._partitions) if partition not in self._shunned]
         try:
@@ -221,7 +227,8 @@ class User:
 
     async def _write(self, unit: Unit, transaction: types_pb2.Transaction, partition: int) -> None:
         """Write one batch with a sequence number, or plain records with or without an id."""
-        rng, count = self._rng, self._rng.choice((1, 1, 2))
+        rng = self._rng
+        count = self._rng.choice((1, 1, 2))
         place = Partition(ORDERS, partition)
         values = [self._value() for _ in range(count)]
         request = broker_pb2.ProduceRequest(topic=ORDERS, partition=partition, transaction=transaction)
@@ -342,7 +349,8 @@ class User:
 
         Raises the error of a rejection, with the combined outcome of all attempts, or CallTimedOut.
         """
-        is_doubtful, began = False, asyncio.get_running_loop().time()
+        is_doubtful = False
+        began = asyncio.get_running_loop().time()
         while True:
             node = self._rng.choice(self._channels)
             try:

@@ -105,7 +105,8 @@ async def produce(task: Task, plan: ProducerPlan, dress: Dress = lambda rng: {})
 
 
 async def _bursts(task: Task, plan: ProducerPlan, producer: Producer, number: int, dress: Dress) -> int:
-    rng, client = task.rng, f"{task.name} from {number}"
+    rng = task.rng
+    client = f"{task.name} from {number}"
     if plan.idempotent:
         task.oracle.record.idempotent.add(task.oracle.record.clients.of(client))
     while not task.stopping():

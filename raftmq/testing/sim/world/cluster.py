@@ -72,7 +72,8 @@ class SimCluster:
             self._add(number, self.config)
 
     def _add(self, number: int, config: ClusterConfig) -> SimNode:
-        plan, rng = self.plan, Random(f"node {number} {self.plan.seed}")
+        plan = self.plan
+        rng = Random(f"node {number} {self.plan.seed}")
         rate = plan.clock_rates[number - 1] if number <= len(plan.clock_rates) else 1000
         node = SimNode(config.node(number), self, rng, StoreId(rng.getrandbits(62) + 1), rate)
         node.speed.sync = plan.sync
@@ -147,7 +148,8 @@ class SimCluster:
 
         def is_well() -> bool:
             nonlocal asked
-            before, asked = asked, self.agenda.now // 20_000
+            before = asked
+            asked = self.agenda.now // 20_000
             return asked != before and not unwell()
 
         if not self.run(micros, is_well):

@@ -182,7 +182,8 @@ class SimDriver:
         """Pass the queued write batches to the simulated storage thread if it is idle."""
         if not self._is_busy and self._queue:
             self._is_busy = True
-            rounds, self._queue = self._queue, []
+            rounds = self._queue
+            self._queue = []
             self._on_thread(between(self._rng, HANDOVER_MICROS), self._write, rounds)
 
     def _write(self, rounds: list[Round]) -> None:
@@ -217,7 +218,8 @@ class SimDriver:
             self._process.post(self._fail, error)
             return
         self.syncs += 1
-        durable, self._unsynced = self._unsynced, []
+        durable = self._unsynced
+        self._unsynced = []
         self._process.node.durable.note(durable)
         if self.trap("synced"):
             return

@@ -102,7 +102,9 @@ class SimLoop(asyncio.AbstractEventLoop):
             self._is_running = False
 
     def _run_ready(self) -> None:
-        now, timers, ready = self._micros(), self._timers, self._ready
+        now = self._micros()
+        timers = self._timers
+        ready = self._ready
         while timers and timers[0][0] <= now:
             handle = heappop(timers)[2]
             if not handle._is_cancelled:

@@ -74,7 +74,9 @@ class MemoryFiles:
         self._files, self._durable_names = survivors, survivors.copy()
 
     def _torn(self, file: _File) -> bytes:
-        new, old, step = file.content, file.durable, self._sector_bytes
+        new = file.content
+        old = file.durable
+        step = self._sector_bytes
         if new == old:
             return old
         length = self._rng.randint(*sorted((len(old), len(new))))
@@ -193,6 +195,7 @@ class _Handle:
     def sync(self) -> None:
         """Like Linux, mark the pages as clean even if writing them fails. A later sync then succeeds without them."""
         file = self._file
-        clean, file.clean = file.clean, len(file.content)
+        clean = file.clean
+        file.clean = len(file.content)
         self._directory._check_sync()
         file.durable = file.durable[:clean].ljust(clean, b"\0") + file.content[clean:]

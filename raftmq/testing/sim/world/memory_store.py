@@ -227,7 +227,8 @@ class MemoryStore:
         """Create a store on a new, empty simulated disk. The caller derives `store_id` from the simulation's random
         seed."""
         assert store_id > 0
-        image, mark = Image(DiskIdentity(node, store_id, BootCount(0))), MarkerRecord(BootCount(0), 0, Term(0), 0)
+        image = Image(DiskIdentity(node, store_id, BootCount(0)))
+        mark = MarkerRecord(BootCount(0), 0, Term(0), 0)
         self._start(Disk(image, mark, MemoryFiles(store_id)))
 
     def _start(self, disk: Disk) -> None:
@@ -371,7 +372,8 @@ class MemoryStore:
             return []
         found: list[LogEntry] = []
         size = 0
-        start, stop = log.position(first), log.position(LogIndex(last + 1))
+        start = log.position(first)
+        stop = log.position(LogIndex(last + 1))
         for entry in checked(
             generation, first, self._readable(generation, self._as_read(generation, log.entries[start:stop]))
         ):
@@ -387,7 +389,8 @@ class MemoryStore:
         return found
 
     def read_oldest(self, generation: Generation, first: LogIndex, max_bytes: int, max_entries: int) -> list[LogEntry]:
-        log, found = self._log(generation), list[LogEntry]()
+        log = self._log(generation)
+        found = list[LogEntry]()
         at = log.position(first)
         for entry in self._readable(generation, self._as_read(generation, log.entries[at : at + max_entries])):
             found.append(entry)
@@ -431,8 +434,10 @@ class MemoryStore:
         """Let an observer read everything as it was written or, with `with_damage`, as it is stored. The injected
         faults stay for the node."""
         disk = self._disk
-        flip, self._flip = self._flip, None
-        damaged, disk.damaged = disk.damaged, disk.damaged if with_damage else set()
+        flip = self._flip
+        self._flip = None
+        damaged = disk.damaged
+        disk.damaged = disk.damaged if with_damage else set()
         disk.files.is_intact = not with_damage
         read_error_rate = disk.files.read_error_rate
         disk.files.read_error_rate = 0.0
@@ -440,17 +445,21 @@ class MemoryStore:
             yield
         finally:
             disk.files.read_error_rate = read_error_rate
-            self._flip, disk.damaged, disk.files.is_intact = flip, damaged, False
+            self._flip = flip
+            disk.damaged = damaged
+            disk.files.is_intact = False
 
     def _as_read(self, generation: Generation, entries: list[LogEntry]) -> list[LogEntry]:
         """Return `entries` with the injected bit flip, if one is pending. Raises StorageError if a checksum detects
         it."""
         if self._flip is None or not entries:
             return entries
-        flip, self._flip = self._flip, None
+        flip = self._flip
+        self._flip = None
         self.corrupted += 1
         entry = entries[flip % len(entries)]
-        row, payload = bytearray(entry.row), bytearray(entry.payload)
+        row = bytearray(entry.row)
+        payload = bytearray(entry.payload)
         damaged = payload if payload and flip & 1 else row
         damaged[flip % len(damaged)] ^= 1 << flip % 8
         read = decode_entry(generation, bytes(row), bytes(payload))

@@ -157,7 +157,8 @@ class Network:
         for stream in [*self._limbo.pop((source, target), []), *streams]:
             if how is Cut.DROP:
                 self.end(stream)
-            held, stream.held = stream.held, []
+            held = stream.held
+            stream.held = []
             for frame in held:
                 self._send(stream, frame)
             self.send_offer(stream)
@@ -313,7 +314,8 @@ class Network:
         self._agenda.after(arrival - self._agenda.now, self._arrived, stream, frame)
 
     def _send_unruly(self, stream: Stream, frame: Frame) -> None:
-        rng, conditions = self._rng, self.conditions
+        rng = self._rng
+        conditions = self.conditions
         parts = [frame]
         if len(frame.messages) > 1:
             parts = [Frame(frame.heartbeat, frame.heartbeat_ack, (), frame.notices)] if frame.heartbeat else []

@@ -79,7 +79,8 @@ class ObservedCore(NodeCore):
         super().__init__(*args, **kwargs)
         self.client_flow = Flow(self.scheduler, "simulated", "grpc")
         """The flow of all simulated gRPC calls, which have no connections."""
-        tell, self.end_part = self.transactions._tell, self._ends._end
+        tell = self.transactions._tell
+        self.end_part = self._ends._end
 
         def ending(message: transactions_pb2.TransactionEnd, timeout_ms: int) -> Any:
             self.told(message)
@@ -229,7 +230,8 @@ class SimNode:
         index = row.raft_start + entry % (self.durable.last[row.generation] - row.raft_start + 1)
         if self.store.has_failed:
             return False
-        content, segments = self.peek(row.generation, LogIndex(index)).row, self.logs.catalog.get(row.generation)
+        content = self.peek(row.generation, LogIndex(index)).row
+        segments = self.logs.catalog.get(row.generation)
         self._lose((row.group,))
         self.store.kill()
         if segments and index < segments[-1].next_index:
@@ -280,7 +282,8 @@ class SimNode:
     @property
     def is_missed(self) -> bool:
         """Whether a replica is still missing or recovering after the disk lost synced data."""
-        rows, node_core = self.durable.rows, self.node_core
+        rows = self.durable.rows
+        node_core = self.node_core
         if not self._has_started_since or any(group not in rows or rows[group].suspect for group in self._held):
             return True
         if self.has_damage:
@@ -397,7 +400,8 @@ class NodeProcess(Process):
             self.loop.failures.append(error)
 
     async def _main(self) -> None:
-        config, store = self.node.config, self.node.logs
+        config = self.node.config
+        store = self.node.logs
         formation = self._seed
         if formation is None:
             formation = await join(config, self._me, store, self.identify, self._waits)

@@ -43,7 +43,8 @@ class SimObjectStore:
     def __init__(self, rng: Random, *, latency_s: float = 0.0, timeout_s: float = 1.0) -> None:
         self.objects: dict[str, bytes] = {}
         self.faults = StoreFaults()
-        self.latency_s, self.timeout_s = latency_s, timeout_s
+        self.latency_s = latency_s
+        self.timeout_s = timeout_s
         self.requests = Counter[str]()
         """The number of requests by method, including failed ones."""
         self._rng = rng

@@ -137,7 +137,8 @@ class Process:
             return
         self.is_paused = False
         self._armed_for = None
-        waiting, self._later = self._later, []
+        waiting = self._later
+        self._later = []
         for call, args in waiting:
             call(*args)
         self._due()

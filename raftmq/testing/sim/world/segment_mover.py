@@ -36,7 +36,9 @@ class SegmentPlan:
     def tune(self, node_core: NodeCore) -> None:
         node_core.replicas.summary_every = self.summary_every
         scrubber = node_core.scrubber
-        scrubber.start_delay_s, scrubber.rest_s, scrubber.retry_s = 0.3, 3.0, 0.2
+        scrubber.start_delay_s = 0.3
+        scrubber.rest_s = 3.0
+        scrubber.retry_s = 0.2
 
 
 def draw_segments(rng: Random) -> SegmentPlan | None:
@@ -51,7 +53,8 @@ def draw_segments(rng: Random) -> SegmentPlan | None:
         segment_bytes_min=rng.choice((500, 3_000)),
         segment_bytes_max=8_000,
     )
-    interval, enabled_after = rng.choice((30_000, 200_000, 600_000)), rng.choice((0, 0, 0, 2_000_000))
+    interval = rng.choice((30_000, 200_000, 600_000))
+    enabled_after = rng.choice((0, 0, 0, 2_000_000))
     return SegmentPlan(
         sizes, interval, enabled_after, rng.choice((1, 4, 16)), rng.choice((SEGMENT_FILES, CLUSTER_VERSION))
     )
@@ -61,7 +64,10 @@ class SimMover:
     """The checkpoint thread of one simulated process. Other threads run, and faults strike, between its steps."""
 
     def __init__(self, process: NodeProcess, plan: SegmentPlan, rng: Random, counts: Counter[str]) -> None:
-        self._process, self._plan, self._rng, self._counts = process, plan, rng, counts
+        self._process = process
+        self._plan = plan
+        self._rng = rng
+        self._counts = counts
         self._mover = Mover(process.node.logs)
         self._steps: Iterator[Step] | None = None
         self._mover.examine_all()

@@ -34,7 +34,8 @@ class SimSocket(asyncio.Transport):
 
     def pair(self, other: SimSocket) -> None:
         """Connect this socket to `other`, and notify the asyncio protocols of both ends."""
-        self._other, other._other = other, self
+        self._other = other
+        other._other = self
         for end in (self, other):
             end._process.post(end._protocol.connection_made, end)
 
@@ -74,7 +75,8 @@ class SimSocket(asyncio.Transport):
         self._process.post(self._protocol.connection_lost, error)
 
     def _send(self, event: Callable[[], None]) -> None:
-        agenda, other = self._process.agenda, self._other
+        agenda = self._process.agenda
+        other = self._other
         if self._network.is_cut(self._process.number, other._process.number):
             event = other._reset_received
             self._process.post(self._receive, self._reset_received)

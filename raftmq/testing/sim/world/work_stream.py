@@ -38,7 +38,8 @@ class SimWorkStream:
 
     async def read(self) -> queue_pb2.WorkResponse:
         """Send the stored request, and return its response. Raises RaftmqError."""
-        counts, is_reused = self._network.stream_receives, self._handler is not None
+        counts = self._network.stream_receives
+        is_reused = self._handler is not None
         try:
             data = await self._network.call(self._process, self._node, self._serve, TIMEOUT_S)
         except RaftmqError:

@@ -70,7 +70,8 @@ class Partition:
     def ask_all(self, *ops: QueueOp, elapsed: int = 0) -> tuple[QueueAnswer, ...]:
         """All of them in one entry."""
         command = QueueCommand(ops)
-        body, version = commands.encode(command), commands.version_of(command)
+        body = commands.encode(command)
+        version = commands.version_of(command)
         entry = self.log.entry(EntryKind.COMMAND, elapsed, inline=body, version=version)
         before = self._states() if len(ops) == 1 and not isinstance(ops[0], Seek) else {}
         answers = self.machine.apply(entry)

@@ -9,7 +9,9 @@ from itertools import takewhile
 from raftmq.core.partition.queues.commands import Cause, SettleKind, Status
 from raftmq.core.partition.queues.settings import DUE_RULES, TIMED_RULES, AtEnd, Ordering, QueueSettings
 
-OK, DUPLICATE, LATE = Status.OK, Status.DUPLICATE, Status.LEASE_EXPIRED
+OK = Status.OK
+DUPLICATE = Status.DUPLICATE
+LATE = Status.LEASE_EXPIRED
 
 
 @dataclass
@@ -84,7 +86,8 @@ class Model:
         return record.deliver_at or record.first_due if self.settings.rules >= DUE_RULES else 0
 
     def is_exhausted(self, offset: int) -> bool:
-        record, most = self.records[offset], self.settings.deliveries_max
+        record = self.records[offset]
+        most = self.settings.deliveries_max
         return bool(most) and record.deliveries >= most + most * record.redrives
 
     def overtakes(self, offset: int) -> bool:
@@ -160,7 +163,8 @@ class Model:
             "expiry": [(record.expires, offset) for offset, record in is_open],
         }
         awaited = {which: [one for one in all_ if not self.has_come(which, *one)] for which, all_ in awaited.items()}
-        self.tick, self.wall = tick, wall
+        self.tick = tick
+        self.wall = wall
         for which, moments in awaited.items():
             due = sorted(moment for moment in moments if moment[0] <= (tick if which == "tick" else wall))
             self.late[which] = due[left] if len(due) > left else None
@@ -212,7 +216,8 @@ class Model:
         return Status.PARKED
 
     def fail(self, offset: int, reason: str, error: str, delay: int | None, salt: int) -> Status:
-        record, settings = self.records[offset], self.settings
+        record = self.records[offset]
+        settings = self.settings
         record.failures += 1
         self.failed_in_a_row += 1
         is_too_much = settings.breaker_failures and self.failed_in_a_row >= settings.breaker_failures
@@ -223,7 +228,8 @@ class Model:
         if delay is None:
             delay = settings.backoff_ms(record.failures, salt)
         record.retry_at = self.tick + delay if delay else 0
-        record.first_due, record.deliver_at = self.scheduled(offset), 0
+        record.first_due = self.scheduled(offset)
+        record.deliver_at = 0
         return self.limit(offset, error)
 
     def park(self, offset: int, reason: str, error: str) -> None:
@@ -258,7 +264,8 @@ class Model:
         self.delivered += len(taken)
         if not taken:
             return 0, []
-        number, self.next_lease = self.next_lease, self.next_lease + 1
+        number = self.next_lease
+        self.next_lease = self.next_lease + 1
         deadline = self.tick + (lease_ms or settings.lease_ms)
         self.leases[number] = Lease(secret, deadline, {offset: None for offset, _, _ in taken})
         return number, taken
@@ -396,7 +403,8 @@ class Model:
     def sweep(self, cause: Cause, below: int, keep: int, keep_bytes: int, due_by: int) -> tuple[int, bool]:
         """Returns how many, and whether those are all."""
         parks = self.parks(cause.name)
-        most, unseen = self.swept_to_park_max if parks else self.swept_max, 0
+        most = self.swept_to_park_max if parks else self.swept_max
+        unseen = 0
         by_due_time = cause is Cause.EXPIRED and self.settings.rules >= DUE_RULES
         below = min(below, self.frontier) if parks or by_due_time or cause is Cause.OVERFLOWED else below
         first = self.expired_below if cause is Cause.EXPIRED else 0
@@ -407,7 +415,8 @@ class Model:
             while keep_bytes and sum(self.records[at].size for at in kept) > keep_bytes:
                 del kept[0]
             found = found[: len(found) - len(kept)]
-        lost, reached = found[:most], found[most] if len(found) > most else below
+        lost = found[:most]
+        reached = found[most] if len(found) > most else below
         if cause is Cause.EXPIRED:
             self.expired_below = max(first, reached)
             lost = [at for at in lost if not self.records[at].redrives and not self.scheduled(at)]

@@ -92,14 +92,16 @@ class QueueAgainstModel(RuleBasedStateMachine):
         self, known: list[tuple[int, int, int, int, int]], plain: bool, hidden: set[int], elapsed: int
     ) -> None:
         """`hidden`: where there is no message."""
-        partition, model = self.partition, self.model
+        partition = self.partition
+        model = self.model
         nothing = (0, 0, 0, 0, 0)
         known = [nothing if plain or at in hidden else one for at, one in enumerate(known)]
         if partition.machine.next_offset < model.frontier + len(known):
             self._pass(0)
             partition.publish(model.frontier + len(known) - partition.machine.next_offset)
         self._pass(elapsed)
-        first, wall = model.frontier, model.wall
+        first = model.frontier
+        wall = model.wall
         model.frontier += len(known)
         specials: list[commands.DeliveryOptions] = []
         for offset, (key, lane, priority, due, expires) in enumerate(known, first):
@@ -229,7 +231,8 @@ class QueueAgainstModel(RuleBasedStateMachine):
         end = self.partition.machine.next_offset
         below = data.draw(st.integers(0, end + 1))
         self._pass(0)
-        keep_bytes, due_by = data.draw(st.integers(0, 4)), self.model.wall - data.draw(st.sampled_from([0, 20, 200]))
+        keep_bytes = data.draw(st.integers(0, 4))
+        due_by = self.model.wall - data.draw(st.sampled_from([0, 20, 200]))
         answer = self.partition.ask(commands.Sweep(GROUP, cause, Offset(below), keep, keep_bytes, due_by))
         assert answer == commands.Swept(*self.model.sweep(cause, min(below, end), keep, keep_bytes, due_by))
 
@@ -261,8 +264,13 @@ class QueueAgainstModel(RuleBasedStateMachine):
         at = max(wanted, self.partition.machine.log_start_offset)
         assert answer == commands.Sought(Offset(at))
         model = self.model
-        model.start, model.frontier, model.expired_below = at, at, 0
-        model.records, model.leases, model.processed, model.reserved = {}, {}, [], {}
+        model.start = at
+        model.frontier = at
+        model.expired_below = 0
+        model.records = {}
+        model.leases = {}
+        model.processed = []
+        model.reserved = {}
 
     @rule(data=st.data())
     def hold(self, data: st.DataObject) -> None:
@@ -277,7 +285,8 @@ class QueueAgainstModel(RuleBasedStateMachine):
 
     @rule(data=st.data(), makes_room=st.booleans())
     def trim(self, data: st.DataObject, makes_room: bool) -> None:
-        machine, model = self.partition.machine, self.model
+        machine = self.partition.machine
+        model = self.model
         wanted = data.draw(st.integers(0, machine.next_offset))
         self._pass(0)
         below = max(machine.log_start_offset, wanted)
@@ -302,7 +311,8 @@ class QueueAgainstModel(RuleBasedStateMachine):
     def same_places(self) -> None:
         if not hasattr(self, "model"):
             return
-        group, model = self.partition.group, self.model
+        group = self.partition.group
+        model = self.model
         self.held = {offset for offset in self.held if offset in group.open}
         assert list(group.dispatch.ready) == model.ready
         assert list(group.waiting) == model.waiting

@@ -51,7 +51,8 @@ def test_mirror_queue_copies_each_records_acked_dead_lettered_or_ready_status_fr
     options = [
         DeliveryOptions(Offset(one.offset), one.priority, one.deliver_at_ms, one.expires_at_ms) for one in records
     ]
-    keys, lanes = [one.key for one in records], [one.lane for one in records]
+    keys = [one.key for one in records]
+    lanes = [one.lane for one in records]
     partition.ask(Enqueue(GROUP, Offset(0), Offset(RECORDS), keys, lanes, options))
     for _ in range(20):
         chosen = rng.sample(range(RECORDS), RECORDS)
@@ -74,7 +75,8 @@ def test_record_requeued_by_queue_mirroring_has_only_one_expiry_timer() -> None:
     partition.introduce(0, 2, options=options)
     partition.ask(Align(GROUP, finished=0b10))
     assert not partition.machine.is_busy, "it has the version of a page command, but does not end a round"
-    reopened, letters = [Reopened(1, expires_at_ms=expires + 1)], [CopiedDeadLetter(1)]
+    reopened = [Reopened(1, expires_at_ms=expires + 1)]
+    letters = [CopiedDeadLetter(1)]
     partition.ask(Align(GROUP, reopened=reopened, dead_letters=letters), elapsed=1)
     assert partition.group.expiries.pass_time(expires + 1, 10, lambda _: None) == 2
 

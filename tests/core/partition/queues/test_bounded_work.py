@@ -63,7 +63,8 @@ def test_queue_does_not_deliver_expired_records_that_still_await_cleanup() -> No
 
 def test_expired_lease_rejects_acks_before_its_records_are_requeued() -> None:
     partition = Partition(STEPWISE, 8)
-    first, second = partition.grant(4).lease, partition.grant(4).lease
+    first = partition.grant(4).lease
+    second = partition.grant(4).lease
     partition.wait(50)
     assert (partition.group.ready, partition.group.leases.outstanding) == (4, 4), "a lease goes back as a whole"
     assert partition.group.leases.get(second) is not None
@@ -75,7 +76,8 @@ def test_expired_lease_rejects_acks_before_its_records_are_requeued() -> None:
 
 def test_limit_on_delayed_messages_activated_per_raft_entry_is_shared_by_a_partitions_queue_groups() -> None:
     partition = scheduled(deliver_at_ms=10)
-    other, due = QueueId(GROUP + 1), partition.log.wall + 10
+    other = QueueId(GROUP + 1)
+    due = partition.log.wall + 10
     specials = [DeliveryOptions(Offset(at), deliver_at_ms=due) for at in range(10)]
     partition.ask_all(Configure(other, STEPWISE, Offset(0)), Enqueue(other, Offset(0), Offset(10), options=specials))
     ready = []
@@ -124,7 +126,8 @@ def rows_after_expiries(seed):
 
     Seed 0 has only plain messages.
     """
-    rng, rows = random.Random(seed), []
+    rng = random.Random(seed)
+    rows = []
     rare = {
         "ordering": Ordering.KEY,
         "is_fair": True,

@@ -124,7 +124,8 @@ def test_queue_seek_redelivers_from_the_target_offset_and_invalidates_earlier_le
 
 def test_retention_deletes_in_flight_delayed_or_dead_lettered_records_only_after_saving_a_copy() -> None:
     partition = Partition(SETTINGS, 10)
-    first, second = partition.grant(2), partition.grant(2)
+    first = partition.grant(2)
+    second = partition.grant(2)
     partition.ack(first.lease, 0)
     partition.settle(second.lease, SettleKind.RETRY, 2)
     partition.settle(second.lease, SettleKind.PARK, 3)
@@ -283,7 +284,9 @@ def test_trimming_millions_of_ready_records_needs_little_memory() -> None:
     """When the retention of a long log is shortened, a list of the records would take 50 bytes for each on every
     replica."""
     count = 2_000_000
-    queues, now, bounds = Queues(), Now(1, 1), Bounds(Offset(0), Offset(count))
+    queues = Queues()
+    now = Now(1, 1)
+    bounds = Bounds(Offset(0), Offset(count))
     known = Enqueue(GROUP, Offset(0), Offset(count))
     queues.apply(QueueCommand((Configure(GROUP, SETTINGS, Offset(0)), known)), now, bounds)
     queues.apply(QueueCommand((Grant(GROUP, "w", 3, SECRET),)), now, bounds)

@@ -28,7 +28,8 @@ def test_ordered_queue_key_index_returns_each_keys_lowest_offset_under_random_ch
     steps: list[tuple[int, int]],
 ) -> None:
     """Each step adds an offset to a key's hash, or removes it."""
-    known, there = OffsetsByHash(), dict[int, set[int]]()
+    known = OffsetsByHash()
+    there = dict[int, set[int]]()
     for number, offset in steps:
         mine = there.setdefault(number, set())
         (known.remove if offset in mine else known.add)(number, offset)
@@ -44,7 +45,8 @@ def test_ordered_queue_key_index_returns_each_keys_lowest_offset_under_random_ch
 
 
 def test_ordered_queue_key_index_uses_under_30_bytes_per_key_and_reports_its_memory() -> None:
-    count, rng = 50_000, Random(1)
+    count = 50_000
+    rng = Random(1)
     tracemalloc.start()
     try:
         known = OffsetsByHash()

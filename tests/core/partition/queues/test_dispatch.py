@@ -23,7 +23,9 @@ steps = st.one_of(
 def test_fair_queue_takes_each_tenants_lowest_offset_in_turn_under_random_operations(
     steps: list[tuple[str, int]],
 ) -> None:
-    ready, lane_of, down = Dispatch(is_fair=True), list[int](), set[int]()
+    ready = Dispatch(is_fair=True)
+    lane_of = list[int]()
+    down = set[int]()
     waiting: dict[int, set[int]] = {lane: set() for lane in LANES}
     cursor = 0
     for what, number in steps:

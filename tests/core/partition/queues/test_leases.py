@@ -27,13 +27,17 @@ from raftmq.core.partition.queues.leases import SETTLED_MAX, Lease, Leases
 from raftmq.core.partition.queues.settings import QueueSettings
 from tests.core.partition.queues.build import GROUP, SECRET, Partition
 
-OK, DUPLICATE, LATE = Status.OK, Status.DUPLICATE, Status.LEASE_EXPIRED
+OK = Status.OK
+DUPLICATE = Status.DUPLICATE
+LATE = Status.LEASE_EXPIRED
 SETTINGS = QueueSettings(lease_ms=1000)
 
 
 def test_records_are_leased_once_each_in_offset_order() -> None:
     partition = Partition(SETTINGS, 10)
-    first, second, third = partition.grant(4), partition.grant(100), partition.grant()
+    first = partition.grant(4)
+    second = partition.grant(100)
+    third = partition.grant()
     assert first.offsets == [0, 1, 2, 3]
     assert second.offsets == [4, 5, 6, 7, 8, 9]
     assert (first.lease, second.lease, first.deadline) == (1, 2, 1000)
@@ -192,7 +196,8 @@ def test_removing_a_queue_group_deletes_all_its_stored_state() -> None:
 @pytest.mark.parametrize("is_flushed", [False, True])
 def test_leases_retries_and_dead_letters_survive_a_restart(is_flushed: bool) -> None:
     partition = Partition(SETTINGS, 20)
-    first, second = partition.grant(5), partition.grant(5)
+    first = partition.grant(5)
+    second = partition.grant(5)
     if is_flushed:
         partition.restart()
     partition.ack(first.lease, 0, 1)

@@ -52,7 +52,8 @@ def test_dead_letters_match_a_model_during_migration_to_the_paged_storage_format
 ) -> None:
     monkeypatch.setattr(queues, "PAGED_MAX", 1)
     monkeypatch.setattr(dead_letters, "DECODED_MAX", 2)
-    rng, partition = Random(seed), Partition(QueueSettings())
+    rng = Random(seed)
+    partition = Partition(QueueSettings())
     for _ in range(4):
         partition.publish(WIDTH)
     wanted = sorted({first + rng.randrange(600) for first in range(0, 4 * WIDTH, WIDTH) for _ in range(15)})
@@ -80,7 +81,8 @@ def test_dead_letters_match_a_model_during_migration_to_the_paged_storage_format
                 partition.redrive(*some)
                 letters = {offset: letter for offset, letter in letters.items() if offset not in some}
             case _ if (lease := partition.grant(12, elapsed=1)).offsets:
-                reason, error = rng.choice(["bad", "später"]), f"error {rng.randrange(3)}"
+                reason = rng.choice(["bad", "später"])
+                error = f"error {rng.randrange(3)}"
                 partition.settle(lease.lease, SettleKind.PARK, *lease.offsets, reason=reason, error=error)
                 letter = ParkedRecord(reason, error, partition.now.log_tick, WallMs(partition.now.wall_ms))
                 letters |= dict.fromkeys(lease.offsets, letter)
@@ -154,7 +156,8 @@ def test_scheduled_records_come_due_in_order_after_a_restart() -> None:
 
 @pytest.mark.parametrize("count", [1, SPARSE_MAX, SPARSE_MAX + 1, 256])
 def test_sparse_array_returns_its_stored_values_and_uses_little_memory_while_mostly_empty(count: int) -> None:
-    column, loaded = Column("Q"), Column("Q")
+    column = Column("Q")
+    loaded = Column("Q")
     for offset in range(count):
         column[255 - offset] = offset + 1
     loaded.set_page(0, list(column.stored(0)))

@@ -185,7 +185,8 @@ STEPS = st.lists(
 @given(steps=STEPS)
 @settings(max_examples=100, deadline=None)
 def test_offset_set_behaves_like_a_set(steps: list[tuple[str, int, int]]) -> None:
-    tried, model = OffsetSet(), set[int]()
+    tried = OffsetSet()
+    model = set[int]()
     for what, one, other in steps:
         span = set(range(one, one + other))
         match what:

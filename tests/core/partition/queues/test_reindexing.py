@@ -16,7 +16,8 @@ from raftmq.core.raft.types import EntryKind
 from tests.core.partition.queues.build import GROUP, SECRET, Partition
 from tests.states import restarted
 
-RECORDS, KEYS = 1_000, 10
+RECORDS = 1_000
+KEYS = 10
 ORDERED = QueueSettings(ordering=Ordering.KEY)
 UNORDERED = Configure(GROUP, replace(ORDERED, ordering=Ordering.NONE, version=ORDERED.version + 1), Offset(0))
 
@@ -32,14 +33,16 @@ def partition(monkeypatch: pytest.MonkeyPatch) -> Partition:
 
 def configure(partition: Partition) -> None:
     command = QueueCommand((UNORDERED,))
-    body, version = commands.encode(command), commands.version_of(command)
+    body = commands.encode(command)
+    version = commands.version_of(command)
     partition.machine.apply(partition.log.entry(EntryKind.COMMAND, inline=body, version=version))
     assert partition.machine.is_busy
 
 
 def test_queue_group_stays_consistent_and_restorable_while_new_settings_rebuild_its_index(partition: Partition) -> None:
     configure(partition)
-    machine, rows = partition.machine, partition.machine.all_rows()
+    machine = partition.machine
+    rows = partition.machine.all_rows()
     while machine.is_busy:
         check_numbers(partition.group)
         assert machine.queues.done_below() == 0

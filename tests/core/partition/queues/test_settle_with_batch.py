@@ -100,7 +100,8 @@ def test_acks_embedded_in_a_batch_header_are_hidden_from_consumers_and_cannot_be
     partition = Partition(QueueSettings(lease_ms=100), 4)
     granted = partition.grant(3)
     forged = add_settles(partition.log.data(2).inline, [ack(*granted.offsets)])
-    seen, plain = types_pb2.BatchHeader(), types_pb2.BatchHeader()
+    seen = types_pb2.BatchHeader()
+    plain = types_pb2.BatchHeader()
     merge_header(add_settles(forged, [ack(0)]), into=seen)
     merge_header(forged, into=plain)
     assert seen == plain

@@ -13,7 +13,9 @@ from raftmq.core.raft.types import EntryKind
 from tests.core.partition.queues.build import GROUP, Partition
 from tests.states import restarted
 
-SHARE, QUEUE, OTHER = QueueSettings(is_share=True), QueueSettings(), QueueId(8)
+SHARE = QueueSettings(is_share=True)
+QUEUE = QueueSettings()
+OTHER = QueueId(8)
 
 
 def busy(settings: QueueSettings) -> Partition:

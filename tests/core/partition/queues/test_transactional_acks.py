@@ -27,7 +27,9 @@ from tests.core.partition.queues.build import GROUP, SECRET, Partition
 
 pytestmark = pytest.mark.extended
 
-OK, DUPLICATE, LATE = Status.OK, Status.DUPLICATE, Status.LEASE_EXPIRED
+OK = Status.OK
+DUPLICATE = Status.DUPLICATE
+LATE = Status.LEASE_EXPIRED
 PLAIN = QueueSettings(lease_ms=50)
 
 
@@ -208,7 +210,8 @@ class Workers:
             case "take":
                 self._take()
             case "end":
-                producer, is_committed = self.rng.choice((1, 2)), self.rng.random() < 0.5
+                producer = self.rng.choice((1, 2))
+                is_committed = self.rng.random() < 0.5
                 self.epochs[producer] += 1
                 self.partition.end(producer, self.epochs[producer], commit=is_committed)
                 if is_committed:
@@ -224,9 +227,11 @@ class Workers:
     def _publish(self) -> None:
         """Publish and enqueue records. Some offsets, including those written meanwhile, are transaction markers or
         aborted records."""
-        partition, rng = self.partition, self.rng
+        partition = self.partition
+        rng = self.rng
         partition.publish(rng.randint(1, 6))
-        first, after = partition.group.frontier, partition.machine.next_offset
+        first = partition.group.frontier
+        after = partition.machine.next_offset
         hidden = tuple(at for at in range(first, after) if rng.random() < 0.3)
         hashes = tuple(0 if at in hidden else rng.randint(0, 3) for at in range(first, after))
         partition.introduce(first, after, keys=hashes, lanes=hashes, hidden=hidden)
@@ -241,10 +246,12 @@ class Workers:
         return granted
 
     def _settle(self, what: str) -> None:
-        granted, rng = self.rng.choice(self.leases), self.rng
+        granted = self.rng.choice(self.leases)
+        rng = self.rng
         offsets = rng.sample(list(granted.offsets), rng.randint(1, len(granted.offsets)))
         if what == "reserve":
-            producer, is_late = rng.choice((1, 2)), rng.random() < 0.2
+            producer = rng.choice((1, 2))
+            is_late = rng.random() < 0.2
             epoch = self.epochs[producer] - is_late
             if epoch >= 0:
                 statuses = self.partition.reserve(granted.lease, *offsets, producer=producer, epoch=epoch)

@@ -54,8 +54,10 @@ def test_follower_rejects_a_stale_leader_and_replies_with_its_term() -> None:
 def test_replies_and_timeout_now_from_an_older_term_are_ignored() -> None:
     solo = Solo([1], term=1)
     solo.lead(2)
-    before, term = solo.node.status(), Term(1)
-    two, me = replica(2), replica(1)
+    before = solo.node.status()
+    term = Term(1)
+    two = replica(2)
+    me = replica(1)
     assert solo.step(AppendReply(two, me, term, LogIndex(1))) == []
     assert solo.step(HeartbeatReply(two, me, term)) == []
     assert solo.step(VoteReply(two, me, term, granted=True)) == []

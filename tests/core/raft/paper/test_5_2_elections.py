@@ -137,7 +137,8 @@ def test_leader_sends_heartbeats_to_all_followers() -> None:
 
 def test_single_voter_elects_itself_once_its_vote_is_durable() -> None:
     cluster = Cluster(1)
-    node, host = cluster[1], cluster.hosts[1]
+    node = cluster[1]
+    host = cluster.hosts[1]
     cluster.now = type(cluster.now)(2 * ELECTION)
     node.tick(cluster.now)
     host.pump()

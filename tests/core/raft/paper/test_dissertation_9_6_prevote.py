@@ -15,7 +15,8 @@ pytestmark = pytest.mark.extended
 
 def test_granting_a_pre_vote_does_not_change_the_voters_state() -> None:
     solo = Solo([1], term=1)
-    before, deadline = solo.node.status(), solo.node.deadline()
+    before = solo.node.status()
+    deadline = solo.node.deadline()
     assert solo.ask(2, 2, (1, 1), pre_vote=True) == [vote_reply(1, 2, 2, True, True)]
     assert solo.ask(3, 2, (1, 1), pre_vote=True) == [vote_reply(1, 3, 2, True, True)]
     assert (solo.node.status(), solo.node.deadline()) == (before, deadline)

@@ -14,7 +14,8 @@ ENTRIES = 100
 
 
 def fill(store: RocksStore) -> None:
-    rng, log = Random(1), LogBuilder()
+    rng = Random(1)
+    log = LogBuilder()
     entries = [log.data(payload=rng.randbytes(rng.choice([50, 3000]))) for _ in range(ENTRIES)]
     state = [PutState(GENERATION, StateKind.APPLIED, b"%05d" % key, rng.randbytes(200)) for key in range(1000)]
     store.write([put_row(GROUP, GENERATION), put(entries, GENERATION), *state])

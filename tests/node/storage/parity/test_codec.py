@@ -27,7 +27,8 @@ def repaired(damaged: bytes, original: bytes, record: bytes | None = None) -> tu
 
 @given(LENGTHS, st.integers(0), st.integers(1, ROW_BYTES - PAGE_BYTES))
 def test_parity_repairs_any_contiguous_corruption_of_up_to_60_kib(length, at, size):
-    rng, at = Random(length), at % length
+    rng = Random(length)
+    at = at % length
     original = rng.randbytes(length)
     damaged = (original[:at] + rng.randbytes(size) + original[at + size :])[:length]
     assert repaired(damaged, original) == (original, 0)
@@ -66,7 +67,8 @@ def test_parity_record_with_a_flipped_bit_or_a_truncated_end_is_never_intact(len
 def test_parity_repairs_a_few_bit_flips_even_if_they_hit_several_data_pages_and_the_parity_itself(length, flips, seed):
     rng = Random(seed)
     original = rng.randbytes(length)
-    record, stripe = codec.encode(original), original
+    record = codec.encode(original)
+    stripe = original
     parity_page = 8 * (len(record) - 4 - min(length, ROW_BYTES))
     for bit in rng.sample(range(8 * min(length, PAGE_BYTES)), flips):
         if rng.random() < 0.3:

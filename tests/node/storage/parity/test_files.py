@@ -106,7 +106,8 @@ def files_of(path: Path) -> dict[Path, bytes]:
 @pytest.mark.parametrize("pattern", ["*.sst", "*.blob", "MANIFEST-*", "CURRENT"])
 def test_verify_names_a_file_that_parity_can_repair_and_does_not_advise_wiping_the_node(stopped, tmp_path, pattern):
     file = damaged_copy(stopped[0], path := tmp_path / "data", pattern)
-    before, expected = files_of(path), verify(stopped[0]).findings
+    before = files_of(path)
+    expected = verify(stopped[0]).findings
     report = verify(path)
     (finding,) = (finding for finding in report.findings if finding not in expected)
     assert file.name in finding.text
@@ -135,7 +136,8 @@ def test_offline_backup_corrects_a_corrupt_file_from_parity_in_memory_and_leaves
 
 
 def test_compaction_of_a_corrupt_sst_fails_but_repairs_it_from_parity_for_the_next_start(stopped, tmp_path):
-    path, expected = shutil.copytree(stopped[0], tmp_path / "data"), stopped[1]
+    path = shutil.copytree(stopped[0], tmp_path / "data")
+    expected = stopped[1]
     flip(max((path / "db").glob("*.sst"), key=lambda file: file.stat().st_size), 100_000)
     store = RocksStore(path, node=NODE)
     store.write([PutState(GENERATION, StateKind.APPLIED, b"00500x", None)])
@@ -174,7 +176,8 @@ def test_files_that_rocksdb_writes_during_crash_recovery_get_parity_even_if_the_
 def test_a_damaged_write_ahead_log_loses_no_write(tmp_path):
     store = RocksStore(path := tmp_path / "data", node=NODE)
     fill(store)
-    expected, thread = content(store), ParityKeeper(store.parity, 0, pytest.fail)
+    expected = content(store)
+    thread = ParityKeeper(store.parity, 0, pytest.fail)
     for _ in range(2 * keeper.LOG_TURNS):
         run(thread.turn())
     abandon(store)
@@ -247,7 +250,9 @@ def test_corrupt_parity_file_is_recomputed_and_leaves_the_data_file_intact(prote
 
 
 def test_parity_repair_rewrites_a_page_whose_read_fails_with_eio(protected, monkeypatch):
-    pread, inode, bad = os.pread, protected.path.stat().st_ino, STRIPE_BYTES + 7 * PAGE_BYTES
+    pread = os.pread
+    inode = protected.path.stat().st_ino
+    bad = STRIPE_BYTES + 7 * PAGE_BYTES
 
     def failing(descriptor, size, at):
         if os.fstat(descriptor).st_ino == inode and at <= bad < at + size and not protected.files.repairs:
@@ -262,7 +267,8 @@ def test_parity_repair_rewrites_a_page_whose_read_fails_with_eio(protected, monk
 @contextmanager
 def unreadable(*paths):
     """Make all reads of some files fail."""
-    pread, inodes = os.pread, {path.stat().st_ino for path in paths}
+    pread = os.pread
+    inodes = {path.stat().st_ino for path in paths}
 
     def failing(descriptor, size, at):
         if os.fstat(descriptor).st_ino in inodes:
@@ -275,7 +281,8 @@ def unreadable(*paths):
 
 
 def test_file_that_is_unreadable_for_a_while_gets_no_parity_until_it_can_be_read(tmp_path):
-    files, path = ParityFiles(tmp_path), tmp_path / "000007.sst"
+    files = ParityFiles(tmp_path)
+    path = tmp_path / "000007.sst"
     path.write_bytes(original := Random(1).randbytes(3 * PAGE_BYTES))
     with unreadable(path):
         run(files.protect(files.sizes()))
@@ -308,7 +315,8 @@ def test_passing_read_error_does_not_mark_a_file_as_damaged_beyond_repair(protec
 
 
 def test_parity_that_an_earlier_release_computed_from_unreadable_pages_erases_nothing(tmp_path):
-    files, path = ParityFiles(tmp_path), tmp_path / "000007.sst"
+    files = ParityFiles(tmp_path)
+    path = tmp_path / "000007.sst"
     path.write_bytes(original := Random(1).randbytes(2 * PAGE_BYTES + 9))
     (tmp_path / PARITY).mkdir()
     (tmp_path / PARITY / "000007.sst.parity").write_bytes(codec.encode(bytes(len(original))))
@@ -320,7 +328,8 @@ def test_parity_that_an_earlier_release_computed_from_unreadable_pages_erases_no
 
 
 def test_flipped_bit_in_a_page_of_zeros_is_repaired(tmp_path):
-    files, path = ParityFiles(tmp_path), tmp_path / "000007.log"
+    files = ParityFiles(tmp_path)
+    path = tmp_path / "000007.log"
     path.write_bytes(bytes(PAGE_BYTES))
     run(files.protect(files.sizes()))
     flip(path, 5)
@@ -361,7 +370,8 @@ def test_parity_stays_while_it_is_unknown_whether_its_file_exists(tmp_path):
 
 
 def test_parity_of_a_deleted_file_is_not_applied_to_a_new_file_with_the_same_name(tmp_path):
-    files, path = ParityFiles(tmp_path), tmp_path / "000007.log"
+    files = ParityFiles(tmp_path)
+    path = tmp_path / "000007.log"
     path.write_bytes(b"old")
     run(files.protect(files.sizes()))
     path.unlink()
@@ -373,7 +383,8 @@ def test_parity_of_a_deleted_file_is_not_applied_to_a_new_file_with_the_same_nam
 
 def test_rate_limited_background_scrub_repairs_an_unread_file_from_its_parity(protected):
     flip(protected.path, len(protected.original) - 1)
-    thread, turns = ParityKeeper(protected.files, STRIPE_BYTES // 2, pytest.fail), 0
+    thread = ParityKeeper(protected.files, STRIPE_BYTES // 2, pytest.fail)
+    turns = 0
     while not protected.files.repairs:
         run(thread.turn())
         turns += 1
@@ -381,7 +392,9 @@ def test_rate_limited_background_scrub_repairs_an_unread_file_from_its_parity(pr
 
 
 def test_keeper_rarely_lists_an_unchanged_directory_but_protects_new_and_growing_files_at_once(tmp_path, monkeypatch):
-    files, listings, list_sizes = ParityFiles(tmp_path), [], ParityFiles.sizes
+    files = ParityFiles(tmp_path)
+    listings = []
+    list_sizes = ParityFiles.sizes
     monkeypatch.setattr(ParityFiles, "sizes", lambda self: listings.append(1) or list_sizes(self))
     thread = ParityKeeper(files, 0, pytest.fail)
     os.utime(tmp_path, (1, 1))  # Two changes within a tick of the kernel's clock would get the same time.

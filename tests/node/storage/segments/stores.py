@@ -26,7 +26,8 @@ class Disk:
     """One disk, and the store and mover of the process that has it open. With a path, the disk is real."""
 
     def __init__(self, path=None, *, seed=1, sizes=TINY):
-        self.path, self.sizes = path, sizes
+        self.path = path
+        self.sizes = sizes
         self.memory = None if path else MemoryStore(node=NODE, store_id=StoreId(seed))
         self._open()
 

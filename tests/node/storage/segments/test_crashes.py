@@ -23,7 +23,8 @@ GENERATIONS = (1, 2)
 
 class Run:
     def __init__(self, seed, path=None):
-        self.rng, self.disk = Random(seed), Disk(path, seed=seed)
+        self.rng = Random(seed)
+        self.disk = Disk(path, seed=seed)
         self.model = MemoryStore(node=NODE, store_id=StoreId(1))
         self.logs = {generation: (LogBuilder(), 1) for generation in GENERATIONS}
         """Each log with all its entries, and its first index that is not trimmed."""
@@ -57,7 +58,8 @@ class Run:
             ops.append(replace(log.trimmed(end, start), generation=generation))
             start = end
         elif kind == "drop":
-            log, start = LogBuilder(), 1
+            log = LogBuilder()
+            start = 1
             ops = [drop(generation, generation), *ops]
         else:
             if kind == "truncate":
@@ -121,10 +123,14 @@ class Run:
 
     def compare(self):
         for generation, (log, start) in self.logs.items():
-            first, last, store = log.start(start), log.next_index - 1, self.disk.store
+            first = log.start(start)
+            last = log.next_index - 1
+            store = self.disk.store
             assert store.read_entries(generation, start, last, EVERYTHING) == log.entries[start - 1 :]
-            index, offset = self.rng.randint(1, last + 1), self.rng.randint(0, log.next_offset)
-            size, wall_ms = self.rng.randint(0, 1_500), self.rng.randint(0, 1_000 * log.next_index)
+            index = self.rng.randint(1, last + 1)
+            offset = self.rng.randint(0, log.next_offset)
+            size = self.rng.randint(0, 1_500)
+            wall_ms = self.rng.randint(0, 1_000 * log.next_index)
             self._same("scan_headers", generation, max(index, start))
             self._same("read_entries", generation, index, min(last, index + 9), size)
             self._same("read_batches", generation, first.offset, log.next_offset, EVERYTHING)
@@ -164,7 +170,8 @@ def test_segment_store_passes_the_random_fault_workload_on_real_files_and_rocksd
 
 
 def test_log_read_returns_all_batches_if_they_move_from_rocksdb_to_a_segment_mid_read():
-    disk, log = Disk(), mixed_log(8)
+    disk = Disk()
+    log = mixed_log(8)
     disk.store.write([put_row(), put(log.entries)])
     read_batches = disk.memory.read_batches
 

@@ -43,8 +43,10 @@ def path_of(disk, number):
 
 
 def test_bit_flip_in_any_used_byte_of_a_segment_file_raises_storage_error_on_read(disk, log):
-    path, segment = path_of(disk, 0), disk.store.catalog.get(GENERATION)[0]
-    blocks, content = disk.store.reader.blocks(GENERATION, segment), path.read_bytes()
+    path = path_of(disk, 0)
+    segment = disk.store.catalog.get(GENERATION)[0]
+    blocks = disk.store.reader.blocks(GENERATION, segment)
+    content = path.read_bytes()
     used = {at for each in blocks for at in range(each.position, each.position + each.rows_bytes + each.payload_bytes)}
     used.update(range(segment.length - index_bytes(len(blocks)), segment.length))
     found = set()
@@ -64,7 +66,8 @@ def test_bit_flip_in_any_used_byte_of_a_segment_file_raises_storage_error_on_rea
 
 @pytest.mark.parametrize("fault", ["removed", "shortened", "swapped"])
 def test_read_error_names_a_missing_short_or_swapped_segment_and_others_stay_readable(disk, log, fault):
-    path, other = path_of(disk, 0), path_of(disk, 1)
+    path = path_of(disk, 0)
+    other = path_of(disk, 1)
     if fault == "removed":
         path.unlink()
     elif fault == "shortened":
@@ -94,7 +97,8 @@ def test_appends_go_to_a_new_segment_file_if_the_active_segment_is_corrupt(disk,
 @pytest.mark.quick
 @pytest.mark.parametrize("value", [b"damaged", None])
 def test_segment_files_whose_metadata_is_corrupt_are_kept_until_their_replica_is_deleted(disk, value):
-    files, key = disk.files, disk.store.catalog.get(GENERATION)[1].number.to_bytes(8)
+    files = disk.files
+    key = disk.store.catalog.get(GENERATION)[1].number.to_bytes(8)
     disk.store.write([PutState(GENERATION, LogRowKind.SEGMENT, key, value)])
     store = disk.restart()
     disk.checkpoint()
@@ -125,7 +129,8 @@ def test_segment_decoders_raise_only_storage_errors_on_random_bytes_with_a_valid
 
 
 def test_verify_checks_a_log_across_segment_files_and_rocksdb_and_names_a_corrupt_segment(path):
-    disk, entries = Disk(path), []
+    disk = Disk(path)
+    entries = []
     for number in range(1, 41):
         payload = b"record %d" % number
         header = types_pb2.BatchHeader(count=1, crc32c=crc32c(payload)).SerializeToString()

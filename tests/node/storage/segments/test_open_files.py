@@ -20,7 +20,8 @@ class WatchedDisk(Disk):
         self.checkpoint()
         self.segments = self.store.catalog.get(GENERATION)
         self.opens, self.open_files = 0, weakref.WeakSet()
-        self._open_file, self.store.files.open = self.store.files.open, self._open_watched
+        self._open_file = self.store.files.open
+        self.store.files.open = self._open_watched
 
     def _open_watched(self, name):
         file = self._open_file(name)
@@ -55,7 +56,8 @@ def test_alternating_reads_of_two_adjacent_segment_files_do_not_keep_reopening_t
 
 
 def test_idle_sweep_closes_only_segment_files_not_read_since_the_previous_sweep(disk):
-    busy, idle = disk.segments[0].first_index, disk.segments[2].first_index
+    busy = disk.segments[0].first_index
+    idle = disk.segments[2].first_index
     disk.read(idle)
     for still_open in (2, 1, 1):
         disk.read(busy)

@@ -153,7 +153,8 @@ def test_salvaging_a_segment_file_overwritten_with_another_logs_segment_finds_no
 
 @pytest.mark.quick
 def test_segment_repair_rejects_a_replacement_entry_from_a_divergent_log(log):
-    disk, last = written(log), log.entries[-1]
+    disk = written(log)
+    last = log.entries[-1]
     flip(disk, last.row)
     log.cut(last.index)
     other = log.data(last.count, term=9, wall_ms=last.wall_ms)

@@ -24,7 +24,8 @@ async def close_after_a_late_acknowledgement(cluster: FrontEndCluster) -> list[t
         await grpc.queues.seek("orders", "amqp", "earliest")  # This ends the lease.
         amqp.send(Basic.Ack(message.tag))
         amqp.send(Channel.Close(200, "", 0, 0))
-        received, types = await amqp.reader.read(), []
+        received = await amqp.reader.read()
+        types = []
         amqp.writer.close()
     while received:
         size, _, found = frame.unmarshal(received)

@@ -167,7 +167,8 @@ def test_leader_delays_commit_index_updates_to_followers_only_for_queues_that_de
 
 
 def test_amqp_publish_uses_the_produce_rpc_only_on_nodes_that_do_not_lead_the_queue(monkeypatch):
-    call, methods = ClientContext.call, []
+    call = ClientContext.call
+    methods = []
 
     def noted(context, method, *more, **options):
         methods.append(method)
@@ -236,7 +237,9 @@ def test_leases_of_a_dead_node_expire_despite_overload(monkeypatch):
 
 
 def test_lapsed_leases_end_in_bounded_steps(monkeypatch):
-    step, count, steps = 4, 30, []
+    step = 4
+    count = 30
+    steps = []
     retime = lease_grace.Retime
 
     def counted(queue, number, secret, offsets, lease_ms):

@@ -30,7 +30,8 @@ async def consume(consumer, seen):
 
 @pytest.mark.parametrize("pause_s", [0.03, 1.0], ids=["steady", "idle"])
 def test_delivery_that_is_lost_with_its_leader_is_not_overtaken(pause_s, monkeypatch):
-    read_deliveries, withheld = group_calls.read_deliveries, []
+    read_deliveries = group_calls.read_deliveries
+    withheld = []
 
     async def never_send_one_response(group, records, leased, max_bytes):
         if 8 in leased.granted.offsets and not withheld:
@@ -67,7 +68,8 @@ def test_delivery_that_is_lost_with_its_leader_is_not_overtaken(pause_s, monkeyp
 
 def test_lease_of_a_call_that_reported_only_its_acknowledgements_is_not_overtaken(monkeypatch):
     """A leader responds like that if it is deposed after the acknowledgements, and before the lease, are committed."""
-    receive, withheld = Topic.receive, []
+    receive = Topic.receive
+    withheld = []
 
     async def withhold_one_lease(source, worker, attempt, demand, count, wait_ms, acks=()):
         result = await receive(source, worker, attempt, demand, count, wait_ms, acks)

@@ -47,7 +47,9 @@ def deliver(rotation: ConsumerRotation, count: int) -> list[object]:
 
 
 def test_consumers_take_turns_within_the_highest_priority_that_has_credit() -> None:
-    low, first, second = Consumer(), Consumer(2, priority=1), Consumer(1, priority=1)
+    low = Consumer()
+    first = Consumer(2, priority=1)
+    second = Consumer(1, priority=1)
     rotation = with_consumers(ConsumerRotation(), low, first, second)
     assert (rotation.credit(100), rotation.demand()) == (4, Demand(2, 1))
     assert deliver(rotation, 5) == [first, second, first, low, None]
@@ -62,7 +64,8 @@ def test_consumer_selection_does_not_scan_busy_consumers() -> None:
     consumers = [Consumer() for _ in range(3_000)]
     rotation = with_consumers(ConsumerRotation(), *consumers)
     deliver(rotation, len(consumers) + 1)
-    before, finished = sum(one.looked_at for one in consumers), consumers[1_500]
+    before = sum(one.looked_at for one in consumers)
+    finished = consumers[1_500]
     finished.unsettled = 0
     rotation.resume(finished)
     assert (rotation.credit(800), deliver(rotation, 2), rotation.are_busy()) == (1, [finished, None], True)
@@ -70,7 +73,10 @@ def test_consumer_selection_does_not_scan_busy_consumers() -> None:
 
 
 def test_highest_priority_consumer_takes_over_when_the_single_active_consumer_leaves() -> None:
-    active, low, high, later = Consumer(9), Consumer(9), Consumer(9, priority=5), Consumer(9, priority=5)
+    active = Consumer(9)
+    low = Consumer(9)
+    high = Consumer(9, priority=5)
+    later = Consumer(9, priority=5)
     rotation = with_consumers(SingleActiveConsumer(preempts=False), active, low, high, later)
     assert deliver(rotation, 2) == [active, active]
     rotation.remove(active)
@@ -78,7 +84,8 @@ def test_highest_priority_consumer_takes_over_when_the_single_active_consumer_le
 
 
 def test_higher_priority_consumer_takes_over_once_the_single_active_consumer_has_acked_everything() -> None:
-    active, high = Consumer(9), Consumer(9, priority=5)
+    active = Consumer(9)
+    high = Consumer(9, priority=5)
     rotation = with_consumers(SingleActiveConsumer(preempts=True), active)
     assert deliver(rotation, 1) == [active]
     rotation.add(high)

@@ -13,7 +13,8 @@ from raftmq.protocols.amqp.transient.cluster_registry import Directory, Home, bi
 
 pytestmark = pytest.mark.extended
 
-HERE, THERE = NodeId(1), NodeId(2)
+HERE = NodeId(1)
+THERE = NodeId(2)
 EVENTS = ExchangeRecord("events", ExchangeKind.TOPIC)
 QUEUES = ("a", "b", "c")
 
@@ -39,8 +40,13 @@ def change(directory: Directory, rng: Random) -> None:
 def test_transient_queue_registry_stays_consistent_under_lost_and_reordered_gossip(seed: int) -> None:
     """Calls are lost, duplicated and reordered."""
     changed: list = []
-    rng, original, copy = Random(seed), Directory(THERE, on_own=changed.append), Directory(HERE)
-    moments, calls, since, newest = {0: {}}, [], None, 0
+    rng = Random(seed)
+    original = Directory(THERE, on_own=changed.append)
+    copy = Directory(HERE)
+    moments = {0: {}}
+    calls = []
+    since = None
+    newest = 0
     for _ in range(200):
         for _ in range(rng.randrange(3)):
             change(original, rng)
@@ -62,7 +68,8 @@ def test_transient_queue_registry_stays_consistent_under_lost_and_reordered_goss
 @pytest.mark.quick
 def test_transient_queue_gossip_rejects_a_delta_from_a_restarted_peer_and_drops_a_dead_peers_queues() -> None:
     told: list[str] = []
-    original, copy = Directory(THERE), Directory(HERE, on_others=told.append)
+    original = Directory(THERE)
+    copy = Directory(HERE, on_others=told.append)
     original.set_queue("a", Home(THERE, 5, Declaration("a")))
     original.set_binding("a", binding_text("events", Binding(routing_key="#")), is_bound=True)
     copy.merge(THERE, 7, None, original.version, original.own.items())

@@ -182,9 +182,11 @@ def test_record_with_arbitrary_headers_becomes_a_valid_amqp_message(forged: byte
 
 
 def test_message_body_is_split_by_the_clients_frame_max() -> None:
-    data, parts = methods.content(1, methods.encode("basic.deliver"), written(), bytes(10_000), 4_096), []
+    data = methods.content(1, methods.encode("basic.deliver"), written(), bytes(10_000), 4_096)
+    parts = []
     while data:
         size, _, part = frame.unmarshal(data)
         assert size <= 4_096
-        data, parts = data[size:], [*parts, part]
+        data = data[size:]
+        parts = [*parts, part]
     assert parts[1].body_size == sum(len(part.value) for part in parts[2:]) == 10_000

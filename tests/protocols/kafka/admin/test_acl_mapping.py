@@ -35,7 +35,8 @@ def test_acl_rule_round_trips_through_kafka_acl_bindings(resource, name):
         allowed = denied = 0
         for part in map(rule_of, bindings_of(rule)):
             assert part.key == rule.key
-            allowed, denied = allowed | part.allow, denied | part.deny
+            allowed = allowed | part.allow
+            denied = denied | part.deny
         assert (allowed, denied) == (rule.allow, rule.deny)
 
 

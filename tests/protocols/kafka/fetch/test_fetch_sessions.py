@@ -42,7 +42,8 @@ from tests.support.protocols.simulated import FrontEndCluster
 
 pytestmark = pytest.mark.extended
 
-NOT_FOUND, WRONG_EPOCH = ErrorCode.FETCH_SESSION_ID_NOT_FOUND, ErrorCode.INVALID_FETCH_SESSION_EPOCH
+NOT_FOUND = ErrorCode.FETCH_SESSION_ID_NOT_FOUND
+WRONG_EPOCH = ErrorCode.INVALID_FETCH_SESSION_EPOCH
 LARGE = batch(b"x" * 20_000)
 
 
@@ -69,8 +70,11 @@ def test_incremental_fetch_session_matches_full_fetches(
         return partition.error_code, partition.log_start_offset, partition.last_stable_offset, partition.high_watermark
 
     async def scenario() -> None:
-        topic, ends = await new_topic(cluster, 2), [0, 0]
-        wanted, sent, seen = {0: 0, 1: 0}, dict[int, int](), dict[int, tuple[int, ...]]()
+        topic = await new_topic(cluster, 2)
+        ends = [0, 0]
+        wanted = {0: 0, 1: 0}
+        sent = dict[int, int]()
+        seen = dict[int, tuple[int, ...]]()
         session_id = epoch = 0
         async with cluster.kafka_requests(1) as kafka, cluster.grpc() as client:
             for action, index, offset in [("fetch", 0, 0), *steps, ("fetch", 0, 0)]:
@@ -112,7 +116,8 @@ def test_incremental_fetch_session_matches_full_fetches(
 
 def test_fetch_session_is_bound_to_its_id_epoch_and_connection(cluster: FrontEndCluster) -> None:
     async def scenario() -> None:
-        topic, budget = await new_topic(cluster, 1), cluster.sim.assemblies[0].local_partitions.budget
+        topic = await new_topic(cluster, 1)
+        budget = cluster.sim.assemblies[0].local_partitions.budget
 
         async def ask(kafka: Any, session_id: int, epoch: int) -> tuple[int, int, int]:
             positions = {0: 0} if epoch in (0, -1) else {}
@@ -141,8 +146,10 @@ def test_fetch_session_is_bound_to_its_id_epoch_and_connection(cluster: FrontEnd
 
 def test_fetch_session_rotates_partitions_when_responses_are_small(cluster: FrontEndCluster) -> None:
     async def scenario() -> None:
-        topic, served = await new_topic(cluster, 3), []
-        changed, session_id = dict.fromkeys(range(3), 0), 0
+        topic = await new_topic(cluster, 3)
+        served = []
+        changed = dict.fromkeys(range(3), 0)
+        session_id = 0
         async with cluster.kafka_requests(1) as kafka:
             for index in (0, 0, 1, 1, 2, 2):
                 await produce(kafka, topic, index, LARGE)
@@ -153,7 +160,8 @@ def test_fetch_session_rotates_partitions_when_responses_are_small(cluster: Fron
                 (one,) = (one for one in by_partition(response).values() if one.records)
                 assert len(split_batches(one.records)) == 1
                 served.append(one.partition_index)
-                changed, session_id = {one.partition_index: served.count(one.partition_index)}, response.session_id
+                changed = {one.partition_index: served.count(one.partition_index)}
+                session_id = response.session_id
         assert served == [0, 1, 2, 0, 1, 2]
 
     cluster.run(scenario())
@@ -237,7 +245,9 @@ def test_fetch_session_cache_stays_within_its_memory_limit_and_frees_it_on_close
 ) -> None:
     limit = 40 * PARTITION_BYTES
     budget = MemoryBudget(limit * BUDGET_SHARE)
-    cache, sessions, now_s = FetchSessions(budget), [], 0
+    cache = FetchSessions(budget)
+    sessions = []
+    now_s = 0
     for action, count, pause_s in steps:
         now_s += pause_s
         if action == "open":

@@ -64,8 +64,10 @@ def count(partition: Any) -> int:
 
 def slow_reads(cluster: FrontEndCluster, patch: pytest.MonkeyPatch, delays_s: dict[GroupId, float]) -> Counter[GroupId]:
     """Make the reads of some partitions miss the cache and take time. Return the number of reads of each."""
-    local, reads = cluster.sim.assemblies[0].local_partitions, Counter[GroupId]()
-    read, cached = local.fetch, local.fetch_cached
+    local = cluster.sim.assemblies[0].local_partitions
+    reads = Counter[GroupId]()
+    read = local.fetch
+    cached = local.fetch_cached
 
     async def delayed(group: GroupId, *arguments: Any, **options: Any) -> Fetched:
         reads[group] += 1
@@ -98,7 +100,8 @@ def test_kafka_fetch_waits_for_min_bytes_or_max_wait(
                     await produce(producer, topic, 1, records)
 
             await send(present, 0)
-            began, sending = now(), asyncio.create_task(send(5, 1))
+            began = now()
+            sending = asyncio.create_task(send(5, 1))
             sizes = {"min_bytes": least * len(records), "partition_max_bytes": most * stored}
             found = await fetch(consumer, topic, {0: 0, 1: 0}, max_wait_ms=10_000, **sizes)
             assert (count(found[0]), count(found[1])) == (0, returned)
@@ -149,7 +152,8 @@ def test_large_fetch_conversion_yields_to_the_event_loop(cluster: FrontEndCluste
             assert count((await fetch(kafka, topic, {0: 0}))[0]) == WORK_AT_ONCE // 16
         fetched = local.fetch_cached(group_of(cluster, topic, 0), 0, 1 << 20, 2)
         assert Encoder().encode(fetched, by_log=False) is None
-        flow, passes = Flow(Scheduler(partial(next, itertools.count(0.0, BUDGET_S / 10))), "user", "kafka"), []
+        flow = Flow(Scheduler(partial(next, itertools.count(0.0, BUDGET_S / 10))), "user", "kafka")
+        passes = []
         asyncio.get_running_loop().call_soon(passes.append, None)
         with Reservation(local.budget, Purpose.RESPONSES) as memory:
             readout = await flow.run(encode_paced(fetched, 1 << 20, memory, by_log=False))
@@ -163,8 +167,10 @@ def test_slow_partition_read_in_a_kafka_fetch_delays_no_other_partition_and_is_n
     cluster: FrontEndCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def scenario() -> None:
-        topic, budget = await new_topic(cluster, 3), cluster.sim.assemblies[0].local_partitions.budget
-        slow, disk = group_of(cluster, topic, 0), group_of(cluster, topic, 1)
+        topic = await new_topic(cluster, 3)
+        budget = cluster.sim.assemblies[0].local_partitions.budget
+        slow = group_of(cluster, topic, 0)
+        disk = group_of(cluster, topic, 1)
         reads = slow_reads(cluster, monkeypatch, {slow: 5, disk: 0.005})
         async with cluster.kafka_requests(1) as kafka:
             for partition in range(3):
@@ -215,7 +221,8 @@ def test_incremental_fetch_returns_ready_partitions_without_waiting_for_a_slow_o
 
 
 def test_pipelined_fetches_yield_to_the_event_loop(cluster: FrontEndCluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    local, events = cluster.sim.assemblies[0].local_partitions, list[str]()
+    local = cluster.sim.assemblies[0].local_partitions
+    events = list[str]()
     offsets = local.offsets
 
     def noted(group: GroupId) -> Any:
@@ -243,7 +250,8 @@ def test_abandoned_fetch_read_releases_its_memory(
     cluster: FrontEndCluster, monkeypatch: pytest.MonkeyPatch, ending: str
 ) -> None:
     async def scenario() -> None:
-        topic, budget = await new_topic(cluster, 1), cluster.sim.assemblies[0].local_partitions.budget
+        topic = await new_topic(cluster, 1)
+        budget = cluster.sim.assemblies[0].local_partitions.budget
         slow_reads(cluster, monkeypatch, {group_of(cluster, topic, 0): 2})
         async with cluster.kafka(1) as client:
             kafka = Connection(client.reader, client.writer)
@@ -265,7 +273,8 @@ def test_fetch_reads_above_the_concurrency_limit_are_deferred(
     cluster: FrontEndCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def scenario() -> None:
-        topic, positions = await new_topic(cluster, 6), dict.fromkeys(range(6), 0)
+        topic = await new_topic(cluster, 6)
+        positions = dict.fromkeys(range(6), 0)
         reads = slow_reads(cluster, monkeypatch, {group_of(cluster, topic, index): 0.04 for index in positions})
         monkeypatch.setattr(fetch_reads, "READS_MAX", 2)
         async with cluster.kafka_requests(1) as kafka:
@@ -292,12 +301,14 @@ def test_only_the_first_batch_may_exceed_fetch_max_bytes(
     returned: int,
 ) -> None:
     async def scenario() -> None:
-        topic, positions = await new_topic(cluster, 3), dict.fromkeys(range(3), 0)
+        topic = await new_topic(cluster, 3)
+        positions = dict.fromkeys(range(3), 0)
         slow_reads(cluster, monkeypatch, {group_of(cluster, topic, index): 0.01 for index in positions if is_on_disk})
         async with cluster.kafka_requests(1) as kafka:
             for partition in [*positions] * 2:
                 await produce(kafka, topic, partition, records)
-            max_bytes, counts = int(batches * len(records)), list[int]()
+            max_bytes = int(batches * len(records))
+            counts = list[int]()
             for _ in range(6 // returned):
                 found = await fetch(kafka, topic, positions, max_bytes=max_bytes, max_wait_ms=500)
                 assert sum(len(one.records) for one in found.values()) <= max(max_bytes, len(records))
@@ -316,7 +327,8 @@ def test_kafka_fetch_reports_errors_per_partition(cluster: FrontEndCluster) -> N
             await produce(kafka, topic, 2, LARGE)
             await delete_records(cluster, topic, 2, 1)
             found = await fetch(kafka, topic, {0: -1, 1: 1, 2: 0, 3: 0, 4: 0, -1: 0}, max_wait_ms=30_000)
-        unknown, out_of_range = ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, ErrorCode.OFFSET_OUT_OF_RANGE
+        unknown = ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
+        out_of_range = ErrorCode.OFFSET_OUT_OF_RANGE
         assert [one.error_code for one in found.values()] == [*[out_of_range] * 3, 0, unknown, unknown]
 
     cluster.run(scenario())
@@ -327,7 +339,8 @@ def test_a_long_poll_ends_when_its_topic_can_no_longer_be_read(
     cluster: FrontEndCluster, monkeypatch: pytest.MonkeyPatch, change: str
 ) -> None:
     async def scenario() -> None:
-        topic, core = await new_topic(cluster, 1), cluster.sim.assemblies[0]
+        topic = await new_topic(cluster, 1)
+        core = cluster.sim.assemblies[0]
         async with cluster.kafka_requests(1) as kafka, cluster.grpc() as client:
             await produce(kafka, topic, 0, SMALL)
             rules = await allow(cluster, topic, "read")
@@ -349,7 +362,8 @@ def test_kafka_fetch_counts_in_stats_and_against_the_quota(
     cluster: FrontEndCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def scenario() -> None:
-        topic, core = await new_topic(cluster, 2), cluster.sim.assemblies[0]
+        topic = await new_topic(cluster, 2)
+        core = cluster.sim.assemblies[0]
         monkeypatch.setattr(core.dispatcher.quotas, "_now", asyncio.get_running_loop().time)
         async with cluster.kafka_requests(1) as kafka, cluster.grpc() as client:
             await produce(kafka, topic, 0, LARGE)
@@ -423,7 +437,8 @@ def test_kafka_fetch_returns_an_empty_batch_to_skip_compacted_offsets_at_the_log
         return Fetched([], OffsetBounds(Offset(0), Offset(9), Term(1), Offset(0), Offset(9)), Offset(9))
 
     async def scenario() -> None:
-        topic, local = await new_topic(cluster, 1), cluster.sim.assemblies[0].local_partitions
+        topic = await new_topic(cluster, 1)
+        local = cluster.sim.assemblies[0].local_partitions
         monkeypatch.setattr(local, "fetch", compacted_away)
         monkeypatch.setattr(local, "fetch_cached", lambda *_: None)
         async with cluster.kafka_requests(1) as kafka:

@@ -17,7 +17,8 @@ from raftmq.v1 import types_pb2
 
 def log_of(times: Sequence[int], rng: Random, together: int = 5) -> list[BatchRow]:
     """Batches of up to `together` records; those without a time were appended at their offset."""
-    rows, at = [], 0
+    rows = []
+    at = 0
     while at < len(times):
         records = [
             types_pb2.Record(value=b"v", timestamp_ms=time) for time in times[at : at + rng.randint(1, together)]
@@ -33,7 +34,8 @@ async def test_timestamp_search_finds_the_first_record_at_or_after_the_time(seed
     rng = Random(seed)
     count = rng.choice([1, 7, 200])
     times = [1 + number * 500 + rng.randrange(500) for number in range(count)]
-    rows, reads = log_of(times, rng), 0
+    rows = log_of(times, rng)
+    reads = 0
 
     async def read(offset: Offset, max_bytes: int) -> Sequence[BatchRow]:
         nonlocal reads
@@ -53,9 +55,11 @@ async def test_timestamp_search_finds_the_first_match_even_if_record_timestamps_
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("raftmq.protocols.kafka.fetch.timestamp_search.SPANS_MAX", 4)
-    rng, index = Random(seed), TimeIndex()
+    rng = Random(seed)
+    index = TimeIndex()
     times = [max(1, offset + rng.choice([0, 0, 10, -100])) for offset in range(200)]  # the offset is the append time
-    rows, scans = log_of(times, rng), 0
+    rows = log_of(times, rng)
+    scans = 0
 
     async def read(offset: Offset, max_bytes: int) -> Sequence[BatchRow]:
         nonlocal scans
@@ -88,7 +92,9 @@ async def test_timestamp_search_uses_append_time_for_records_without_a_timestamp
 async def test_max_timestamp_search_reads_each_batch_once(seed: int) -> None:
     rng = Random(seed)
     times = [rng.randrange(1, 50) for _ in range(200)]
-    rows, newest, looked_at = log_of(times, rng, 1), NewestRecords(), 0
+    rows = log_of(times, rng, 1)
+    newest = NewestRecords()
+    looked_at = 0
 
     async def read(offset: Offset, _max_bytes: int) -> Sequence[BatchRow]:
         nonlocal looked_at

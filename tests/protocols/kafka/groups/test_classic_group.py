@@ -17,7 +17,8 @@ from raftmq.protocols.kafka.groups.classic_group import (
 )
 from raftmq.protocols.kafka.wire.errors import ErrorCode, GroupError
 
-SESSION_S, REBALANCE_S = 10.0, 60.0
+SESSION_S = 10.0
+REBALANCE_S = 60.0
 
 
 def member(name: str, now: float = 0.0, instance: str | None = None, **protocols: bytes) -> ClassicMember:

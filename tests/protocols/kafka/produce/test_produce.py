@@ -64,7 +64,8 @@ def test_pipelined_single_and_multi_partition_produces_get_offsets_in_request_or
     cluster: FrontEndCluster, producer: dict[str, int]
 ) -> None:
     async def scenario() -> None:
-        topic, requests = await new_topic(cluster, 3), [(0, 2), (0,), (0,), (2, 0), (0,)]
+        topic = await new_topic(cluster, 3)
+        requests = [(0, 2), (0,), (0,), (2, 0), (0,)]
         async with cluster.kafka_requests(1) as kafka:
             for number, partitions in enumerate(requests):
                 named = {**producer, "sequence": number} if producer else {}
@@ -77,7 +78,8 @@ def test_pipelined_single_and_multi_partition_produces_get_offsets_in_request_or
 def test_kafka_batches_stay_in_order_if_one_takes_the_rpc_path_and_the_next_the_local_fast_path(
     cluster: FrontEndCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    begin, begun = ClientContext.begin_append, count()
+    begin = ClientContext.begin_append
+    begun = count()
     monkeypatch.setattr(ClientContext, "begin_append", lambda *call: next(begun) > 0 and begin(*call))
 
     async def scenario() -> None:
@@ -175,7 +177,8 @@ def test_throttled_kafka_batches_are_delayed_in_order(
 def test_local_produce_fast_path_appends_rejects_keyless_compacted_records_and_skips_unknown_topics(
     cluster: FrontEndCluster,
 ) -> None:
-    core, counts = cluster.sim.assemblies[0], CallCounts()
+    core = cluster.sim.assemblies[0]
+    counts = CallCounts()
     client = ClientContext(core.dispatcher, counts)
     checked = check_batch(make_batch([RECORD]), max_batch_bytes=1_000)
 
@@ -185,7 +188,8 @@ def test_local_produce_fast_path_appends_rejects_keyless_compacted_records_and_s
         return await result if is_begun else None
 
     async def scenario() -> None:
-        topic, table = await new_topic(cluster, 1), await new_topic(cluster, 1, cleanup_policy="compact")
+        topic = await new_topic(cluster, 1)
+        table = await new_topic(cluster, 1, cleanup_policy="compact")
         for offset, records in enumerate((checked, plain_records([RECORD]))):
             assert (await append(topic, records)).base_offset == offset
             assert type(await append(table, records)) is KeyRequired

@@ -35,7 +35,8 @@ def assigned(partitions: Mapping[str, int], members: Mapping[str, str]) -> dict[
 def test_share_assignor_spreads_partitions_evenly_with_minimal_sharing() -> None:
     for first, second, count in product(range(1, 5), range(1, 4), range(1, 12)):
         shares = assigned({"a": first, "b": second}, {f"m{number}": "ab" for number in range(count)}).values()
-        sizes, readers = [len(set(share)) for share in shares], Counter(key for share in shares for key in set(share))
+        sizes = [len(set(share)) for share in shares]
+        readers = Counter(key for share in shares for key in set(share))
         assert 1 <= min(sizes) >= max(sizes) - 1
         assert list(readers.values()) == [-(-count // (first + second))] * (first + second)
 

@@ -145,7 +145,8 @@ async def test_share_fetch_does_not_raise_the_delivery_count_of_batches_left_out
     cluster: FrontEndCluster,
 ) -> None:
     async with joined(cluster, 0, partitions=3) as member, cluster.kafka_requests(1) as producer:
-        began, waiting = now(), asyncio.create_task(member.fetch(2, max_wait_ms=20_000))
+        began = now()
+        waiting = asyncio.create_task(member.fetch(2, max_wait_ms=20_000))
         await asyncio.sleep(1)
         records = batches.batch_of()
         data = [{"name": member.topic, "partition_data": [{"index": at, "records": records} for at in range(3)]}]
@@ -226,7 +227,8 @@ async def test_new_share_session_survives_the_close_of_the_old_connection(cluste
         lasting = member.kafka
         async with cluster.kafka_requests(1) as member.kafka:
             assert counts(await member.fetch(1)) == [(0, 1)]
-            member.kafka, member.session_epoch = lasting, 0
+            member.kafka = lasting
+            member.session_epoch = 0
             assert counts(await member.fetch(1)) == [(1, 1)]
         await asyncio.sleep(1)
         assert await member.acknowledge(0, ACCEPT, ACCEPT) == 0
@@ -267,11 +269,13 @@ async def test_share_group_enforces_limits_on_members_share_sessions_and_acquire
 
 @simulated
 async def test_share_consumer_keeps_the_settings_of_an_existing_queue_group(cluster: FrontEndCluster) -> None:
-    topic, own = await new_topic(cluster, 1), QueueSettings(lease_ms=7_000, paused=True)
+    topic = await new_topic(cluster, 1)
+    own = QueueSettings(lease_ms=7_000, paused=True)
     async with cluster.grpc() as client, cluster.kafka_requests(1) as kafka:
         await client.queues.set_group(topic, topic, own)
         await send(kafka, topic, 1)
-        member, began = await ShareMember(kafka, topic, topic).join(), now()
+        member = await ShareMember(kafka, topic, topic).join()
+        began = now()
         assert (await member.fetch(max_wait_ms=2_000), now() - began >= 2) == ([], True)
         await client.queues.set_group(topic, topic, replace(own, paused=False))
         assert counts(await member.fetch()) == [(0, 1)]
@@ -287,7 +291,8 @@ async def test_quota_delays_share_fetches_without_expiring_locks(cluster: FrontE
     async with joined(cluster, 200, {LOCK_DURATION: "2000"}) as member, cluster.grpc() as client:
         await client.admin.set_quota("test", fetch_bytes_per_s=100)
         try:
-            began, _ = now(), await member.fetch()
+            began = now()
+            _ = await member.fetch()
             second = await member.fetch(batches={0: [batch_of(0, *[ACCEPT] * 100)]})
             assert (counts(second), now() - began > 5) == ([(offset, 1) for offset in range(100, 200)], True)
             assert await member.acknowledge(100, *[ACCEPT] * 100) == 0
@@ -448,7 +453,8 @@ async def test_record_released_by_a_share_consumer_is_dead_lettered_after_the_qu
 
 @simulated
 async def test_share_group_configs_work_before_any_member_joins(cluster: FrontEndCluster) -> None:
-    topic, dead = await new_topic(cluster, 1), await new_topic(cluster, 1)
+    topic = await new_topic(cluster, 1)
+    dead = await new_topic(cluster, 1)
     copied = QueueSettings(lease_ms=7_000, deliveries_max=3, dead_letter_topic=dead, kind="share")
     async with cluster.grpc() as client, cluster.kafka_requests(1) as kafka:
         await client.queues.set_group(topic, topic, copied)
@@ -582,7 +588,8 @@ async def test_share_assignments_follow_topic_changes_and_silent_members_expire(
 @simulated
 async def test_share_and_consumer_groups_cannot_have_the_same_name(cluster: FrontEndCluster) -> None:
     async with joined(cluster, 1) as member, cluster.grpc() as client:
-        kafka, name = member.kafka, member.topic
+        kafka = member.kafka
+        name = member.topic
         offsets = [{"name": name, "partitions": [{"partition_index": 0, "committed_offset": 1}]}]
         committed = await kafka.call(ApiKey.OFFSET_COMMIT, group_id=name, topics=offsets)
         assert committed.topics[0].partitions[0].error_code == ErrorCode.GROUP_ID_NOT_FOUND
@@ -604,7 +611,8 @@ async def test_share_and_consumer_groups_cannot_have_the_same_name(cluster: Fron
 @simulated
 async def test_share_group_offsets_can_be_described_altered_and_deleted(cluster: FrontEndCluster) -> None:
     async with joined(cluster, 3) as member:
-        kafka, name = member.kafka, member.topic
+        kafka = member.kafka
+        name = member.topic
         topics = [{"topic_name": name, "partitions": [{"partition_index": 0, "start_offset": 1}]}]
 
         async def offsets() -> list[tuple[int, int]]:
@@ -684,7 +692,8 @@ async def test_share_group_update_gets_a_version_conflict_if_its_backing_queue_w
 
 
 def test_share_group_update_is_gated_by_cluster_version_and_rejected_if_based_on_stale_metadata() -> None:
-    blank, group = share_groups.ShareGroupSet("billing"), share_groups.ShareGroupSet("billing", exists=True)
+    blank = share_groups.ShareGroupSet("billing")
+    group = share_groups.ShareGroupSet("billing", exists=True)
     (event,) = share_groups.set_share_group(MetadataImage(), blank, group, [])
     assert needed_for(event) == SHARE_GROUPS
     with pytest.raises(UnexpectedVersion):
@@ -716,7 +725,8 @@ async def test_share_member_needs_read_permission_on_group_and_topic(
         rules = await grant(cluster, "topic", name, "read")
         assert counts(await (await member.join()).fetch()) == [(0, 1)]
 
-        kafka, topics = member.kafka, [{"topic_name": name, "partitions": [{"partition_index": 0}]}]
+        kafka = member.kafka
+        topics = [{"topic_name": name, "partitions": [{"partition_index": 0}]}]
         denied = [
             await configure(kafka, name, {DELIVERY_LIMIT: "2"}),
             await kafka.call(ApiKey.ALTER_SHARE_GROUP_OFFSETS, group_id=name, topics=topics),
@@ -774,7 +784,8 @@ def test_share_group_survives_partition_leader_and_coordinator_changes() -> None
             await client.cluster.transfer_leader(topic, 0, successor := leader % 3 + 1)
             await asyncio.sleep(1)
             assert await member.acknowledge(0, ACCEPT) == ErrorCode.NOT_LEADER_OR_FOLLOWER
-            member.kafka, member.session_epoch = kafka[successor], 0
+            member.kafka = kafka[successor]
+            member.session_epoch = 0
             assert counts(await member.fetch()) == [(0, 1), (1, 1)], "long before their locks expire"
 
             _, partition = core.controller.image.groups[coordinated_at(core.controller.image, GROUPS_TOPIC, topic)]
@@ -816,7 +827,8 @@ def test_failover_releases_acquired_records_without_counting_a_delivery() -> Non
                 with patch.object(share_sessions.ShareSessions, "_release_partitions"):  # as if the node had crashed
                     await client.cluster.transfer_leader(topic, 0, successor := leader % 3 + 1)
                     await asyncio.sleep(1)
-                    member.kafka, member.session_epoch = kafka[successor], 0
+                    member.kafka = kafka[successor]
+                    member.session_epoch = 0
                     assert counts(await member.fetch()) == [(0, 1), (1, 1)], "the gRPC worker keeps its lease"
                 await message.ack()
 
@@ -835,7 +847,8 @@ def test_share_release_or_renewal_fails_if_the_leader_changes_while_it_is_in_fli
             kafka = {node: await stack.enter_async_context(cluster.kafka_requests(node)) for node in NODES}
             member, leader = await member_at_the_leader(cluster, kafka, topic, records=1)
             assert counts(await member.fetch()) == [(0, 1)]
-            successors, acknowledge = [leader % 3 + 1, leader][: 1 + is_reelected], share_fetches.acknowledge
+            successors = [leader % 3 + 1, leader][: 1 + is_reelected]
+            acknowledge = share_fetches.acknowledge
 
             async def delayed(*arguments):
                 await asyncio.sleep(5)
@@ -847,7 +860,8 @@ def test_share_release_or_renewal_fails_if_the_leader_changes_while_it_is_in_fli
                     await asyncio.sleep(1)
                     await client.cluster.transfer_leader(topic, 0, successor)
                 code = await in_flight
-            member.kafka, member.session_epoch = kafka[successors[-1]], 0
+            member.kafka = kafka[successors[-1]]
+            member.session_epoch = 0
             assert counts(await member.fetch()) == [(0, 1)]
             assert code == ErrorCode.NOT_LEADER_OR_FOLLOWER
             assert await member.acknowledge(0, RELEASE) == 0

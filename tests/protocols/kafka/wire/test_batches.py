@@ -36,7 +36,8 @@ def stored(batch: types_pb2.RecordBatch, base_offset: int = 0) -> types_pb2.Stor
 
 
 def read_by_kafka(data: bytes) -> list[tuple[object, ...]]:
-    found, records = [], MemoryRecords(data)
+    found = []
+    records = MemoryRecords(data)
     while records.has_next():
         batch = records.next_batch()
         assert batch.validate_crc()
@@ -135,7 +136,8 @@ def test_corrupt_control_and_old_format_kafka_batches_are_rejected():
 @pytest.mark.parametrize("codec", CODECS)
 def test_fuzzed_kafka_batch_is_decoded_or_rejected(codec):
     """For any bytes from a producer, readers get records or a raftmq error, within their memory limit."""
-    rng, sent = Random(codec), batch_of(codec)
+    rng = Random(codec)
+    sent = batch_of(codec)
     size = len(sent) - kafka_batch.PREFIX_BYTES
     for _ in range(300):
         data = sent

@@ -75,7 +75,8 @@ def plain(message: object) -> object:
 
 @pytest.mark.parametrize(("key", "version"), VERSIONS, ids=lambda value: getattr(value, "name", str(value)))
 def test_message_encoding_matches_kafkas_schemas_in_every_version(key, version):
-    api, rng = APIS[key], Random(f"{key}/{version}")
+    api = APIS[key]
+    rng = Random(f"{key}/{version}")
     flexible = api.is_flexible(version)
     for kind, fields in zip((EntityType.request, EntityType.response), api.fields, strict=True):
         module = load_payload_module(key, version, kind)
@@ -102,7 +103,8 @@ def test_message_encoding_matches_kafkas_schemas_in_every_version(key, version):
 
 
 async def test_api_versions_advertises_transaction_version_2():
-    handler, session = RequestHandler({}, None), SimpleNamespace(speaks_sasl=False, client_id="", flow=None)
+    handler = RequestHandler({}, None)
+    session = SimpleNamespace(speaks_sasl=False, client_id="", flow=None)
     frame = await handler.handle(struct.pack(">hhih3x", ApiKey.API_VERSIONS, 3, 1, 0) + b"\0", session)
     read = entity_reader(load_payload_module(ApiKey.API_VERSIONS, 3, EntityType.response).ApiVersionsResponse)
     answer, size = read(frame, 8)
@@ -120,13 +122,12 @@ class Buffer:
 @pytest.mark.parametrize("key", APIS, ids=lambda key: ApiKey(key).name)
 def test_fuzzed_kafka_request_is_parsed_or_rejected(key):
     """A truncated or changed message is parsed, or raises one of the errors that close a connection."""
-    api, rng = APIS[key], Random(key)
+    api = APIS[key]
+    rng = Random(key)
     for version in range(api.first, api.last + 1):
         flexible = api.is_flexible(version)
-        read, write = (
-            reader(api.fields[0], version, flexible=flexible),
-            writer(api.fields[0], version, flexible=flexible),
-        )
+        read = reader(api.fields[0], version, flexible=flexible)
+        write = writer(api.fields[0], version, flexible=flexible)
         for _ in range(50):
             out: list[bytes] = []
             write(values_of(api.fields[0], version, rng), out)

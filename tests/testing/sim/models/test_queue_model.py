@@ -16,7 +16,8 @@ from tests.core.partition.queues.build import GROUP, Partition
 def test_simulators_reference_queue_model_counts_transactional_acks_only_if_the_transaction_commits(
     is_committed: bool,
 ) -> None:
-    partition, entries = Partition(), list[LogEntry]()
+    partition = Partition()
+    entries = list[LogEntry]()
     apply = partition.machine.apply
     partition.machine.apply = lambda entry: entries.append(entry) or apply(entry)  # type: ignore[func-returns-value, method-assign]
     partition.publish(3)

@@ -63,7 +63,8 @@ def test_group_invariants_hold_under_member_churn_and_coordinator_failures(caplo
 
 
 def test_simulation_with_a_consumer_group_is_deterministic() -> None:
-    first, second = run(1), run(1)
+    first = run(1)
+    second = run(1)
     assert (first.digest, first.events, first.states) == (second.digest, second.events, second.states)
 
 

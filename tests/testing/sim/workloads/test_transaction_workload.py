@@ -86,7 +86,8 @@ def test_simulated_transactional_acks_and_offsets_stay_atomic_despite_delayed_co
 
 
 def test_simulation_with_transactions_is_deterministic() -> None:
-    first, second = run(1), run(1)
+    first = run(1)
+    second = run(1)
     assert (first.digest, first.events, first.states) == (second.digest, second.events, second.states)
 
 
@@ -123,7 +124,8 @@ def test_simulator_catches_injected_transaction_bugs(
 
 def test_metrics_and_readiness_can_be_read_at_every_step_of_an_election(monkeypatch: Patch) -> None:
     """A scrape may arrive between a replica's election and its first commit, when it leads but cannot serve."""
-    turned, ages_ms = SimCluster.turned, []
+    turned = SimCluster.turned
+    ages_ms = []
 
     def turn_and_scrape(cluster, process, groups) -> None:
         turned(cluster, process, groups)

@@ -72,7 +72,8 @@ def test_simulated_loop_supports_timeouts_locks_gather_and_to_thread() -> None:
 
 def test_simulated_process_runs_its_timers_late_after_a_pause_and_runs_no_cleanup_when_killed() -> None:
     agenda = Agenda()
-    stopped, killed = process(agenda), process(agenda)
+    stopped = process(agenda)
+    killed = process(agenda)
     happened: list[str] = []
 
     async def work(name: str) -> None:

@@ -30,7 +30,8 @@ SECOND = 1_000_000
 
 def test_simulated_queue_workers_on_grpc_streams_replay_identically_under_faults() -> None:
     plan = replace(dense(1, ordered_by_key=False), receive_streams=True)
-    first, second = run_plan(plan), run_plan(plan)
+    first = run_plan(plan)
+    second = run_plan(plan)
     expect_clean([first], ANSWERED, "stream receives answered on a reused stream")
     assert (first.digest, first.states) == (second.digest, second.states)
 
