@@ -147,7 +147,7 @@ class TrimBefore:
     """A write operation that removes the oldest entries of a log, from its current start ``begin`` up to its new start
     ``end``.
 
-    Entries that the same batch writes must be at or after ``end``.
+    Entries that the same batch writes must be at or after ``end``. If the log ends before ``end``, it continues there.
     """
 
     generation: Generation

@@ -129,7 +129,7 @@ def damaged_file_removed_too_early(patch: Patch) -> None:
 @mutant(AREA, FILES, "test_orphan_file_cleanup_at_any_step_of_a_segment_repair_loses_no_entry")
 def repaired_file_removed_as_garbage(patch: Patch) -> None:
     """The files of a repair are removed as garbage just before they are listed."""
-    rewrite(patch, Mover, "remove_garbage", "not pending.is_rewriting", "True")
+    rewrite(patch, Mover, "remove_garbage", "not is_rewriting", "True")
 
 
 @mutant(AREA, FILES, "test_segment_repair_does_not_replace_a_file_that_was_appended_to_in_the_meantime")

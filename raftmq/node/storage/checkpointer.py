@@ -2,8 +2,8 @@
 
 A *checkpoint* moves every long tail to its segment file, and then flushes RocksDB's memtables. The flush finds those
 payloads deleted and drops them. So a record is written twice, to the write-ahead log and to its segment, however much
-the disk already holds. Flushing every column family also releases the write-ahead log, which the next open would
-otherwise replay with the GIL held.
+the disk already holds. Large appends are written only once (``direct_writes``). Flushing every column family also
+releases the write-ahead log, which the next open would otherwise replay with the GIL held.
 
 Entries that did reach RocksDB's files keep their space until a compaction. That concerns data from before cluster
 version 14, and a node whose checkpoints fell behind. This thread starts such compactions too, and refills the
@@ -25,7 +25,8 @@ from raftmq.common.ids import LogIndex
 from raftmq.node.io_interfaces import StorageError, StorageExhausted, StorageStalled
 from raftmq.node.storage.disk_store import DiskStore
 from raftmq.node.storage.keys import Family
-from raftmq.node.storage.segments.mover import Mover, Step
+from raftmq.node.storage.segments.appender import Step
+from raftmq.node.storage.segments.mover import Mover
 
 MIB = 1 << 20
 CHECK_EVERY_S = 1.0
@@ -39,9 +40,11 @@ UNEXPLAINED_BYTES = 64 * MIB
 """RocksDB's files may hold this much of the logs, beyond the short tails, before a compaction is worthwhile. After a
 replica was dropped, less is tolerated, because an operator expects its space back."""
 SAMPLED_TAILS = 32
-RECLAIM_PAUSE_S, RECLAIM_PAUSE_FACTOR = 20.0, 10
+RECLAIM_PAUSE_S = 20.0
+RECLAIM_PAUSE_FACTOR = 10
 """A compaction is followed by this pause, or by this many times its own duration if that is longer."""
-MIGRATION_STEP_BYTES, MIGRATION_STEPS = 256 * MIB, 20
+MIGRATION_STEP_BYTES = 256 * MIB
+MIGRATION_STEPS = 20
 """A migration returns the space of the old copies after this many bytes or, if the database is large, in this many
 steps. This is the spare space that it needs."""
 
@@ -89,9 +92,15 @@ class Checkpointer:
         self._is_due = False
         """Whether a checkpoint is due regardless of how much was written."""
         self._next_reclaim_s = self._next_closing_s = 0.0
-        self._problem, self._rng = "", Random()
+        self._problem = ""
+        self._rng = Random()
         self.log_file_bytes = self.garbage_bytes = 0
         """The database's properties of these names, as last measured."""
+
+    @property
+    def segment_bytes(self) -> int:
+        """The size of all entries that this process has written to segment files, by moves or directly."""
+        return self.mover.moved_bytes + self._store.direct_writer.written_bytes
 
     def start(self) -> None:
         self._thread.start()
@@ -186,7 +195,9 @@ class Checkpointer:
             if self._tails.written_bytes - self._flushed_at >= LITTLE_BYTES and not self._stopping.is_set():
                 self._flushed_at = self._tails.written_bytes
                 self._database.flush(_FLUSH_ORDER)
-        self._is_due, self._problem, self._tails.checkpoint_at = False, "", self._tails.written_bytes + self._interval
+        self._is_due = False
+        self._problem = ""
+        self._tails.checkpoint_at = self._tails.written_bytes + self._interval
 
     def _move_tails(self) -> int:
         """Move the long tails, and return their size. Raises StorageStalled if there is no space for them."""
@@ -232,7 +243,8 @@ class Checkpointer:
                     break
 
     def _measure(self) -> None:
-        self.log_file_bytes, self.garbage_bytes = self._database.log_file_bytes, self._database.garbage_bytes
+        self.log_file_bytes = self._database.log_file_bytes
+        self.garbage_bytes = self._database.garbage_bytes
 
     def _has_unexplained_bytes(self) -> bool:
         self._measure()

@@ -15,7 +15,7 @@ from raftmq.node.storage.segments.store import SegmentedStore
 
 
 class DiskStore(SegmentedStore):
-    """Implements ``io_interfaces.Store`` on a data directory. Entries reach segment files only while a
+    """Implements ``io_interfaces.Store`` on a data directory. Entries reach segment files only once a
     ``Checkpointer`` runs."""
 
     database: RocksStore

@@ -14,7 +14,7 @@ from contextlib import ExitStack
 from dataclasses import replace
 from pathlib import Path
 
-from raftmq.common.ids import BootCount, Generation, GroupId, NodeId, Term
+from raftmq.common.ids import BootCount, Generation, GroupId, LogIndex, NodeId, Term
 from raftmq.node.io_interfaces import (
     PutNode,
     ReplicaRow,
@@ -91,7 +91,8 @@ class RocksStore(StoredLogs):
         self._compacting_dropped = threading.Lock()
         self.tail_sizes = TailSizes()
         self.has_segments = opened.disk.has_segments
-        self._term, self._groups = opened.marker.mark.term, opened.marker.mark.groups
+        self._term = opened.marker.mark.term
+        self._groups = opened.marker.mark.groups
         self.suspect_reason = opened.suspect_reason
         """A readable reason why this open found the disk suspect, or None."""
         self.identity = StoreIdentity(
@@ -164,6 +165,12 @@ class RocksStore(StoredLogs):
             self.settle()
         self._database.sync()
         self._note(sequence)
+
+    def next_index(self, generation: Generation) -> LogIndex | None:
+        return self._tails.get(generation).next_index
+
+    def has_room(self, size: int) -> bool:
+        return free_bytes(self._directory.path) >= size + ROOM_BYTES
 
     def sync_log(self) -> None:
         self._database.sync()

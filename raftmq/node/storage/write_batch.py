@@ -50,6 +50,7 @@ class LogChange:
     """The changes that a write batch makes to one log: an optional truncation followed by appends."""
 
     truncate: TruncateFrom | None = None
+    trimmed_before = LogIndex(0)
 
     def __init__(self) -> None:
         self.entries: list[LogEntry] = []
@@ -153,6 +154,8 @@ class BatchBuilder:
         for generation, change in self._logs.items():
             was_dropped = generation in self.tails
             tail = Tail(None, -1) if was_dropped else self._stored_tails.get(generation)
+            if (tail.next_index or 0) < change.trimmed_before:
+                tail = Tail(change.trimmed_before, tail.bucket)
             if change.truncate is not None:
                 tail = self._truncate(change.truncate, tail)
             self.tails[generation] = self._append(generation, change.entries, tail) if change.entries else tail
@@ -211,8 +214,9 @@ class BatchBuilder:
         The time index loses only the seconds before that of the newest removed entry. A reader that looks up a later
         time finds the same row as before, and clamps its offset to the log start.
         """
-        change = self._logs.get(op.generation)
-        first = op.end.index if change is None or not change.entries else change.entries[0].index
+        change = self._logs[op.generation]
+        change.trimmed_before = op.end.index
+        first = change.entries[0].index if change.entries else op.end.index
         assert op.begin.index <= op.end.index <= first, f"{op} trims what is not written yet, entry {first}"
         begin_second, end_second = (point.wall_ms // TIME_BUCKET_MS for point in (op.begin, op.end))
         self._delete(Family.LOG, op.generation, op.begin.index, op.end.index)

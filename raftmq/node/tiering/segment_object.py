@@ -27,7 +27,8 @@ def encode(
     """Return the manifest's row for `entries`, and their object."""
     first = entries[0]
     last = entries[-1]
-    content, blocks, crc = encode_append((), 0, entries, block_bytes=BLOCK_BYTES, page_bytes=1)
+    parts, blocks, crc = encode_append((), 0, entries, block_bytes=BLOCK_BYTES, page_bytes=1)
+    content = b"".join(parts)
     size = sum(entry.size for entry in entries)
     record_bytes = sum(entry.size for entry in entries if entry.count)
     segment = RemoteSegment(
@@ -39,7 +40,8 @@ def encode(
 
 def rebuild(segment: RemoteSegment, entries: Sequence[LogEntry]) -> bytes:
     """Return the object of a listed segment from a copy of its entries. Raises CorruptEntry if they are others."""
-    content, _, crc = encode_append((), 0, entries, block_bytes=BLOCK_BYTES, page_bytes=1)
+    parts, _, crc = encode_append((), 0, entries, block_bytes=BLOCK_BYTES, page_bytes=1)
+    content = b"".join(parts)
     if (len(content), crc) != (segment.object_bytes, segment.index_crc):
         raise CorruptEntry(f"the entries differ from those of the segment {segment.name}")
     return content

@@ -44,7 +44,7 @@ def collect(observed: NodeParts) -> Readings:
         readings.put(metrics.STORAGE_FLOOR, observed.space.floor)
         readings.put(metrics.STORAGE_LEVEL, observed.space.level)
     if observed.checkpointer is not None:
-        readings.put(metrics.STORAGE_MOVED, observed.checkpointer.mover.moved_bytes)
+        readings.put(metrics.STORAGE_MOVED, observed.checkpointer.segment_bytes)
         readings.put(metrics.STORAGE_LOG_IN_DATABASE, observed.checkpointer.log_file_bytes)
         readings.put(metrics.STORAGE_GARBAGE, observed.checkpointer.garbage_bytes)
     if observed.node_core is not None:

@@ -45,7 +45,7 @@ class StoredEntry(NamedTuple):
 class Append(NamedTuple):
     """The bytes to add to a segment file, and the index with which the file then ends."""
 
-    content: bytes
+    parts: list[bytes]
     blocks: int
     index_crc: int
 
@@ -76,7 +76,7 @@ def encode_append(
     index = b"".join([*(_BLOCK.pack(*block) for block in blocks), _TRAILER.pack(MAGIC, FORMAT, len(blocks))])
     crc = crc32c(index)
     parts += (bytes(-(position + index_bytes(len(blocks))) % page_bytes), index, _CRC.pack(crc))
-    return Append(b"".join(parts), len(blocks), crc)
+    return Append(parts, len(blocks), crc)
 
 
 def _grouped(entries: Sequence[LogEntry], block_bytes: int) -> Iterator[Sequence[LogEntry]]:

@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import os
 import weakref
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Protocol
 
 from raftmq.node.storage.partial_bytes import read_fully
 from raftmq.node.storage.sync_checkpoint import sync_directory
+
+_PARTS_MAX = os.sysconf("SC_IOV_MAX")
 
 
 class OpenFile(Protocol):
@@ -21,7 +23,7 @@ class OpenFile(Protocol):
 
 
 class FileWriter(Protocol):
-    def write(self, content: bytes) -> None: ...
+    def write(self, parts: Sequence[bytes]) -> None: ...
 
     def sync(self) -> None:
         """Make the file's content durable. Its name needs `Files.sync_names`."""
@@ -104,10 +106,14 @@ class _Writer:
     def __init__(self, descriptor: int) -> None:
         self._descriptor = descriptor
 
-    def write(self, content: bytes) -> None:
-        rest = memoryview(content)
-        while rest:
-            rest = rest[os.write(self._descriptor, rest) :]
+    def write(self, parts: Sequence[bytes]) -> None:
+        for first in range(0, len(parts), _PARTS_MAX):
+            some = parts[first : first + _PARTS_MAX]
+            written = os.writev(self._descriptor, some)
+            if written < sum(map(len, some)):
+                rest = memoryview(b"".join(some))[written:]
+                while rest:
+                    rest = rest[os.write(self._descriptor, rest) :]
 
     def sync(self) -> None:
         os.fdatasync(self._descriptor)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from itertools import chain
 from typing import Protocol, TypeVar
 
@@ -28,8 +29,9 @@ class TailReader(StoreReader, Protocol):
 class SegmentedLogs:
     """Implements ``io_interfaces.StoreReader`` on a database and a directory of segment files.
 
-    Entries move from the tail to the segments during reads. So a read is repeated if the log's segments have changed
-    under it. Reads are short, and such changes are rare.
+    Entries move from the tail to the segments during reads. So a read that reaches the tail, or fails, is repeated if
+    the log's segments have changed under it. Direct writes change them often, but each one empties the tail, so that
+    the next attempt finds its entries in the files.
     """
 
     def __init__(self, tails: TailReader, files: Files, sizes: SegmentSizes | None = None) -> None:
@@ -50,11 +52,13 @@ class SegmentedLogs:
         def read(segments: Segments) -> list[LogEntry]:
             tail_start = _tail_start(segments)
             if first >= tail_start or first > last:
-                return self._tails.read_entries(generation, first, last, max_bytes)
+                with self._reading_tail(generation, segments):
+                    return self._tails.read_entries(generation, first, last, max_bytes)
             found = self.reader.entries(generation, segments, first, last, max_bytes)
             left = max_bytes - sum(entry.size for entry in found)
             if found[-1].index + 1 == tail_start <= last and left > 0:
-                more = self._tails.read_entries(generation, tail_start, last, left)
+                with self._reading_tail(generation, segments):
+                    more = self._tails.read_entries(generation, tail_start, last, left)
                 found += more if more[0].size <= left else []
             return list(checked(generation, first, found))
 
@@ -63,11 +67,13 @@ class SegmentedLogs:
     def read_batches(self, generation: Generation, offset: Offset, end: Offset, max_bytes: int) -> list[BatchRow]:
         def read(segments: Segments) -> list[BatchRow]:
             if not segments or offset >= min(end, tail_start := Offset(segments[-1].next_offset)):
-                return self._tails.read_batches(generation, offset, end, max_bytes)
+                with self._reading_tail(generation, segments):
+                    return self._tails.read_batches(generation, offset, end, max_bytes)
             found = self.reader.batches(generation, segments, offset, end, max_bytes)
             left = max_bytes - sum(map(_size, found))
             if found and found[-1].next_offset == tail_start and left > 0:
-                more = self._tails.read_batches(generation, tail_start, end, left)
+                with self._reading_tail(generation, segments):
+                    more = self._tails.read_batches(generation, tail_start, end, left)
                 found += more if more and _size(more[0]) <= left else []
             return found
 
@@ -76,7 +82,10 @@ class SegmentedLogs:
     def offset_at(self, generation: Generation, wall_ms: int) -> Offset | None:
         def read(segments: Segments) -> Offset | None:
             found = self.reader.offset_at(generation, segments, wall_ms)
-            return self._tails.offset_at(generation, wall_ms) if found is None else found
+            if found is not None:
+                return found
+            with self._reading_tail(generation, segments):
+                return self._tails.offset_at(generation, wall_ms)
 
         return self._consistently(generation, read)
 
@@ -85,13 +94,16 @@ class SegmentedLogs:
         while True:
             segments = self.catalog.get(generation)
             try:
-                found = read(segments)
+                return read(segments)
             except StorageError:
                 if self.catalog.get(generation) is segments:
                     raise
-            else:
-                if self.catalog.get(generation) is segments:
-                    return found
+
+    @contextmanager
+    def _reading_tail(self, generation: Generation, segments: Segments) -> Iterator[None]:
+        yield
+        if self.catalog.get(generation) is not segments:
+            raise StorageError("the tail of the log has moved during the read")
 
     def state(
         self, generation: Generation, kind: RowKind, begin: bytes = b"", end: bytes | None = None

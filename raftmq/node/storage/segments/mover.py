@@ -17,6 +17,8 @@ A crash at any point is safe, because of these rules:
 A failed sync stops the node, because the kernel may have marked the lost pages clean. The next process discards all
 unlisted bytes and writes them again. A full disk only postpones a move.
 
+Large appends skip the tail, by the same rules (``direct_writes``).
+
 Moves are not limited to committed entries, and data of earlier releases is just a long tail. So an upgrade needs no
 other migration.
 """
@@ -25,33 +27,15 @@ from __future__ import annotations
 
 import heapq
 from collections.abc import Generator, Sequence
-from contextlib import suppress
-from enum import StrEnum
 
 from raftmq.common.ids import Generation, LogIndex, Offset
 from raftmq.core.metadata.feature_gates import CATALOG_TERMS, CLUSTER_VERSION, SEGMENT_FILES
 from raftmq.core.records.log_entry import LogEntry
 from raftmq.node.io_interfaces import StorageError, StorageStalled, TrimPoint
-from raftmq.node.storage.resource_exhaustion import is_shortage, storage_error
-from raftmq.node.storage.segments.catalog import Segment, Segments, file_name, put_row
-from raftmq.node.storage.segments.file_format import Block, encode_append
-from raftmq.node.storage.segments.store import SegmentedStore, tail_trim
-
-_OF_THE_LOG = 8
-_RECENT_SEGMENTS = 64
-"""The size of a log is estimated from its newest segments. So many are enough to reach the largest file size."""
-
-
-class Step(StrEnum):
-    """What the mover has just done. The simulator runs other threads and crashes the node between steps."""
-
-    READ = "read"
-    WRITTEN = "written"
-    SYNCED = "synced"
-    NAMED = "named"
-    MOVED = "moved"
-    UNLISTED = "unlisted"
-    REMOVED = "removed"
+from raftmq.node.storage.resource_exhaustion import storage_error
+from raftmq.node.storage.segments.appender import Appender, OpenSegment, Step
+from raftmq.node.storage.segments.catalog import Segment, file_name, put_row
+from raftmq.node.storage.segments.store import Move, SegmentedStore, tail_trim
 
 
 class Mover:
@@ -69,6 +53,7 @@ class Mover:
         self._sizes = store.sizes
         self._pending = store.pending
         self._tail_bytes = store.database.tail_sizes.of
+        self._appender = Appender(store)
         self.moved_bytes = 0
         """The size of all entries that this process has moved."""
 
@@ -115,14 +100,14 @@ class Mover:
             if (found := self._read(generation)) is None:
                 left_bytes = 0  # The background verification finds the damage, and has the replica rebuilt.
                 return False
-            entries, active, blocks, is_partial = found
+            entries, extended, is_partial = found
             size = sum(entry.size for entry in entries)
             if not entries or (size < self._sizes.move_bytes_min and not is_partial):
                 left_bytes = size
                 return False
             yield Step.READ
-            segment = yield from self._append(generation, active, blocks, entries)
-            if not self._list(generation, segment, entries, is_new=active is None):
+            segment = yield from self._appender.append(generation, extended, entries)
+            if not self._list(generation, segment, entries, is_new=extended is None):
                 return False
             self.moved_bytes += size
             left_bytes = max(known_bytes - size, self._sizes.move_bytes_min) if is_partial else 0
@@ -133,25 +118,22 @@ class Mover:
 
     def _remember(self, generation: Generation, size: int) -> None:
         with self._store.write_lock:
-            self._pending.moving = None
+            self._pending.move = None
             if size:
                 self._tail_bytes[generation] = self._tail_bytes.get(generation, 0) + size
 
-    def _read(self, generation: Generation) -> tuple[list[LogEntry], Segment | None, list[Block], bool] | None:
-        """Return the entries to move, the segment that they extend with its blocks, and whether a limit ended the read.
+    def _read(self, generation: Generation) -> tuple[list[LogEntry], OpenSegment | None, bool] | None:
+        """Return the entries to move, the segment that they extend, and whether a limit ended the read.
         Return None if the log is damaged."""
         sizes = self._sizes
         try:
             with self._store.write_lock:
                 segments = self._store.catalog.get(generation)
-                start = LogIndex(segments[-1].next_index if segments else self._pending.starts.get(generation, 0))
-                self._pending.moving = generation, start
-            active = None
-            blocks = []
-            if segments and not segments[-1].is_sealed:
-                with suppress(StorageError):  # A damaged file is left as it is, and the log continues in a new one.
-                    active, blocks = segments[-1], self._store.reader.blocks(generation, segments[-1])
-            room = min(sizes.move_bytes_max, sizes.segment_bytes_max - (0 if active is None else active.length))
+                start = self._appender.tail_start(generation, segments)
+                self._pending.move = Move(generation, start)
+            extended = self._appender.open_segment(generation, segments)
+            used_bytes = 0 if extended is None else extended.segment.length
+            room = min(sizes.move_bytes_max, sizes.segment_bytes_max - used_bytes)
             entries = self._database.read_oldest(generation, start, room, sizes.move_entries_max)
         except StorageError:
             self._database.check()
@@ -159,55 +141,7 @@ class Mover:
         if segments and entries and entries[0].index != start:
             return None
         is_partial = len(entries) >= sizes.move_entries_max or sum(entry.size for entry in entries) >= room
-        return entries, active, blocks, is_partial
-
-    def write_sealed(self, generation: Generation, entries: Sequence[LogEntry]) -> Generator[Step, None, Segment]:
-        """Durably write `entries` to a new file, which the caller has to list."""
-        segment = yield from self._append(generation, None, [], entries)
-        return segment._replace(is_sealed=True)
-
-    def _append(
-        self, generation: Generation, active: Segment | None, blocks: list[Block], entries: Sequence[LogEntry]
-    ) -> Generator[Step, None, Segment]:
-        """Durably add `entries` to the file of `active`, or to a new one, and return the segment with them."""
-        first = entries[0]
-        last = entries[-1]
-        sizes = self._sizes
-        number = next(self._store.file_numbers) if active is None else active.number
-        before = active or Segment(number, first.index, 0, first.base_offset, 0, 0, 0, 0, 0, False)
-        name = file_name(generation, number)
-        append = encode_append(
-            blocks, before.length, entries, block_bytes=sizes.block_bytes, page_bytes=sizes.page_bytes
-        )
-        is_syncing = False
-        try:
-            with self._files.append(name, before.length) as file:
-                file.write(append.content)
-                yield Step.WRITTEN
-                is_syncing = True
-                file.sync()
-            yield Step.SYNCED
-            if active is None:
-                self._files.sync_names()
-                yield Step.NAMED
-        except BaseException as error:
-            self._pending.may_have_orphans = True
-            if not isinstance(error, OSError):
-                raise
-            what = f"the segment file {name} cannot be written"
-            if is_shortage(error) and not is_syncing:
-                raise storage_error(what, error) from error
-            raise self._database.fail(what, error) from error
-        if before.terms or (active is None and self._store.catalogs_terms):
-            before = before.with_identities(entries)
-        return before._replace(
-            next_index=last.index + 1,
-            next_offset=last.next_offset,
-            last_wall_ms=last.wall_ms,
-            length=before.length + len(append.content),
-            blocks=append.blocks,
-            index_crc=append.index_crc,
-        )
+        return entries, extended, is_partial
 
     def _list(self, generation: Generation, segment: Segment, entries: Sequence[LogEntry], *, is_new: bool) -> bool:
         """Replace `entries` in the tail with `segment` in the catalog. Return False if the move was cancelled."""
@@ -215,14 +149,15 @@ class Mover:
         first = entries[0]
         last = entries[-1]
         with store.write_lock, store.catalog.lock:
-            if self._pending.moving is None:
+            assert self._pending.move is not None
+            if self._pending.move.is_cancelled:
                 self._pending.garbage += [file_name(generation, segment.number)] if is_new else []
                 return False
             segments = store.catalog.get(generation)
             earlier = segments if is_new else segments[:-1]
             if not is_new:  # A trim may have moved the segment's start.
                 segment = segment._replace(first_index=segments[-1].first_index, first_offset=segments[-1].first_offset)
-            segment = segment._replace(is_sealed=segment.length >= self._sealed_from(earlier))
+            segment = self._appender.sealed_if_full(segment, earlier)
             begin = TrimPoint(first.index, first.base_offset, 0)
             end = TrimPoint(LogIndex(last.index + 1), Offset(last.next_offset), last.wall_ms)
             try:
@@ -233,10 +168,6 @@ class Mover:
             store.catalog.logs[generation] = (*earlier, segment)
             self._pending.has_removed = True
         return True
-
-    def _sealed_from(self, earlier: Segments) -> int:
-        share = sum(segment.length for segment in earlier[-_RECENT_SEGMENTS:]) // _OF_THE_LOG
-        return min(max(share, self._sizes.segment_bytes_min), self._sizes.segment_bytes_max)
 
     def remove_garbage(self) -> Generator[Step, None, None]:
         """Remove the files that the catalog does not list."""
@@ -249,8 +180,11 @@ class Mover:
         try:
             if may_have_orphans:
                 # A repair that ends after the names were read has listed its files, and one that runs looks again.
+                # A direct write holds the lock from before it creates a file until it has listed it.
                 found = self._files.names()
-                if not pending.is_rewriting:
+                with self._store.write_lock:
+                    is_rewriting = pending.is_rewriting
+                if not is_rewriting:
                     names = sorted({*names, *self._store.catalog.unlisted(found)})
             if names:
                 self._database.sync_log()

@@ -21,8 +21,8 @@ from raftmq.core.records.log_entry import CHAIN_LOST, LogEntry
 from raftmq.node.io_interfaces import Anchor, StorageError, TrimPoint
 from raftmq.node.storage.partial_bytes import PartialBytes, read_partially
 from raftmq.node.storage.resource_exhaustion import is_shortage, storage_error
+from raftmq.node.storage.segments.appender import Appender, Step
 from raftmq.node.storage.segments.catalog import Segment, delete_row, file_name, put_row, trimmed
-from raftmq.node.storage.segments.mover import Mover, Step
 from raftmq.node.storage.segments.salvage import Remains, salvage
 from raftmq.node.storage.segments.store import SegmentedStore
 
@@ -76,7 +76,8 @@ class Rewriter:
             for is_whole, run in remains.runs():
                 if is_whole:
                     entries = [remains.entries[index] for index in run]
-                    whole.append((yield from Mover(store).write_sealed(generation, entries)))
+                    segment = yield from Appender(store).append(generation, None, entries)
+                    whole.append(segment._replace(is_sealed=True))
                     self._expect_readable(generation, whole[-1])
                 else:
                     kept.append(self._kept(remains, run, is_first=not kept))
@@ -135,8 +136,7 @@ class Rewriter:
             pieces = trimmed(pieces, start).kept
             store.database.write([delete_row(generation, old), *(put_row(generation, each) for each in pieces)])
             store.catalog.logs[generation] = (*segments[:at], *pieces, *segments[at + 1 :])
-            if store.pending.moving is not None and store.pending.moving[0] == generation:
-                store.pending.moving = None
+            store.pending.cancel_move(generation)
         return True
 
     def _header(self, generation: Generation, index: int) -> LogEntry | None:

@@ -20,6 +20,8 @@ class SegmentSizes:
     move_bytes_max: int = 8 * MIB
     move_entries_max: int = 4096
     """These two bound the memory that one move takes."""
+    direct_bytes_min: int = 256 * KIB
+    """An append of this size costs less if it goes straight to its file, although that takes another sync."""
     segment_bytes_min: int = MIB
     segment_bytes_max: int = 16 * MIB
     """Between these two, a file is sealed at an eighth of its log's size. Only whole files are removed, so this bounds

@@ -1,8 +1,12 @@
-"""Writes to logs whose older entries are in segment files. Writes go to the database; ``mover`` writes the files."""
+"""Writes to logs whose older entries are in segment files.
+
+Writes go to the database, from which ``mover`` takes the entries to the files. Only large appends go there directly.
+"""
 
 from __future__ import annotations
 
 import threading
+from collections import deque
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from itertools import count
@@ -12,6 +16,7 @@ from raftmq.common.ids import BootCount, Generation, LogIndex, Offset, Term
 from raftmq.core.records.log_entry import LogEntry
 from raftmq.node.io_interfaces import (
     DropReplica,
+    PutEntries,
     PutNode,
     ReplicaRow,
     StorageError,
@@ -24,6 +29,7 @@ from raftmq.node.io_interfaces import (
     WriteOp,
 )
 from raftmq.node.storage.segments.catalog import Change, Segments, delete_row, file_name, put_row, trimmed, truncated
+from raftmq.node.storage.segments.direct_writes import DirectWriter
 from raftmq.node.storage.segments.files import Files
 from raftmq.node.storage.segments.logs import SegmentedLogs, TailReader
 from raftmq.node.storage.segments.sizes import SegmentSizes
@@ -47,6 +53,13 @@ class TailStore(Store, TailReader, Protocol):
     def read_oldest(self, generation: Generation, first: LogIndex, max_bytes: int, max_entries: int) -> list[LogEntry]:
         """Return the oldest entries at or after index `first`, until they reach one of the limits or the log ends."""
 
+    def next_index(self, generation: Generation) -> LogIndex | None:
+        """Return the index at which a log continues, or None if its tail is empty and may start anywhere. Only the
+        thread that writes may call this."""
+
+    def has_room(self, size: int) -> bool:
+        """Return whether the disk can take `size` more bytes, and still leave the database the space that it needs."""
+
     def sync_log(self) -> None:
         """Make all writes durable without advancing the sync checkpoint. Any thread may call this at any time."""
 
@@ -55,14 +68,23 @@ class TailStore(Store, TailReader, Protocol):
 
 
 @dataclass(slots=True)
+class Move:
+    """A move of a log's tail, which begins at or after `start`."""
+
+    generation: Generation
+    start: LogIndex
+    is_cancelled: bool = False
+    """Whether a write has removed entries of that tail, or the segment before it. The mover may still be writing."""
+
+
+@dataclass(slots=True)
 class Pending:
     """What the writes have left for the mover to do. It is guarded by the store's `write_lock`."""
 
     starts: dict[Generation, LogIndex] = field(default_factory=dict)
     """Where the last trim of each log ended. A search for its oldest entry starts there."""
-    moving: tuple[Generation, LogIndex] | None = None
-    """The log that is being moved, and the start of its tail. A write that removes entries of that tail, or the
-    segment before it, cancels the move by resetting this."""
+    move: Move | None = None
+    """The move in progress."""
     garbage: list[str] = field(default_factory=list)
     """Files that the catalog no longer lists. It may not be durable without them yet."""
     may_have_orphans: bool = True
@@ -71,6 +93,10 @@ class Pending:
     """Whether a repair is writing files that it has not listed yet."""
     has_removed: bool = False
     """Whether entries were removed from the database since it last returned space."""
+
+    def cancel_move(self, generation: Generation) -> None:
+        if self.move is not None and self.move.generation == generation:
+            self.move.is_cancelled = True
 
 
 class SegmentedStore(SegmentedLogs):
@@ -86,13 +112,22 @@ class SegmentedStore(SegmentedLogs):
         self.file_numbers = count(database.identity.boot_count << 32)
         self.write_lock = threading.Lock()
         """Orders the writes of the storage thread and the mover. It is taken before the catalog's lock."""
+        self.direct_writer = DirectWriter(self)
 
     def write(self, ops: Sequence[WriteOp]) -> None:
         with self.write_lock:
-            if _REMOVALS.isdisjoint(map(type, ops)):
+            payload_bytes = 0
+            for op in ops:
+                if type(op) is PutEntries:
+                    for entry in op.entries:
+                        payload_bytes += len(entry.payload)
+                elif type(op) in _REMOVALS:
+                    self._write_with_removals(ops)
+                    return
+            if payload_bytes < self.sizes.direct_bytes_min:
                 self.database.write(ops)
             else:
-                self._write_with_removals(ops)
+                deque(self.direct_writer.write(ops), maxlen=0)
 
     def _write_with_removals(self, ops: Sequence[WriteOp]) -> None:
         """Write `ops` in one batch with the catalog's changes. Nothing in memory changes if the write stalls."""
@@ -113,7 +148,7 @@ class SegmentedStore(SegmentedLogs):
         match op:
             case TrimBefore(generation, _, end):
                 pending.starts[generation] = end.index
-                if pending.moving is not None and end.index < pending.moving[1]:
+                if pending.move is not None and end.index < pending.move.start:
                     return
             case TruncateFrom(generation):
                 pass
@@ -122,8 +157,7 @@ class SegmentedStore(SegmentedLogs):
                     known.pop(generation, None)
             case _:
                 return
-        if pending.moving is not None and pending.moving[0] == generation:
-            pending.moving = None
+        pending.cancel_move(generation)
 
     @property
     def identity(self) -> StoreIdentity:

@@ -25,3 +25,8 @@ class TailSizes:
         self.written_bytes += size
         if self.written_bytes >= self.checkpoint_at:
             self.checkpoint_due.set()
+
+    def emptied(self, generation: Generation, size: int) -> None:
+        """Note that a direct write has taken a log's tail, and count `size` bytes towards the next checkpoint."""
+        self.appended(generation, size)
+        del self.of[generation]

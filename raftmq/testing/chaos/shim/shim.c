@@ -260,6 +260,15 @@ ssize_t writev(int fd, const struct iovec *parts, int number) {
     for (int i = 0; i < number; i++)
         count += (int64_t)parts[i].iov_len;
     before_write(fd, -1, count);
+    if (number > 0 && cells[DIE_IN_WRITE] > 0 && is_data(fd, 1) && due(DIE_IN_WRITE)) {
+        syscall(SYS_writev, fd, parts, number / 2);
+        die();
+    }
+    if (cells[NO_SPACE] > 0 && is_data(fd, 0)) {
+        __sync_fetch_and_add(&cells[REFUSED], 1);
+        errno = ENOSPC;
+        return -1;
+    }
     return syscall(SYS_writev, fd, parts, number);
 }
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import errno
 import os
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from random import Random
@@ -57,7 +57,8 @@ class MemoryFiles:
         """Return what a copy of the disk would hold now."""
         other = MemoryFiles(self._rng.getrandbits(64), self._sector_bytes)
         other._files = {name: replace(file, damage=file.damage.copy()) for name, file in self._files.items()}
-        other._durable_names, other._removed = other._files.copy(), self._removed.copy()
+        other._durable_names = other._files.copy()
+        other._removed = self._removed.copy()
         return other
 
     # -- faults ----------------------------------------------------------------------------------------------------
@@ -71,7 +72,8 @@ class MemoryFiles:
                 file.content = file.durable = self._torn(file)
                 file.clean = len(file.content)
                 survivors[name] = file
-        self._files, self._durable_names = survivors, survivors.copy()
+        self._files = survivors
+        self._durable_names = survivors.copy()
 
     def _torn(self, file: _File) -> bytes:
         new = file.content
@@ -136,7 +138,8 @@ class MemoryFiles:
         if (name in self._files) != bool(length):
             raise _error(errno.ENOENT if length else errno.EEXIST)
         file = self._files.setdefault(name, _File())
-        file.content, file.clean = file.content[:length], min(file.clean, length)
+        file.content = file.content[:length]
+        file.clean = min(file.clean, length)
         file.damage = {at: bits for at, bits in file.damage.items() if at < length}
         yield _Handle(self, file)
 
@@ -186,7 +189,8 @@ class _Handle:
             damaged[at] ^= bits
         return bytes(damaged)
 
-    def write(self, content: bytes) -> None:
+    def write(self, parts: Sequence[bytes]) -> None:
+        content = b"".join(parts)
         if self._directory.is_full:
             self._file.content += content[: len(content) // 2]
             raise _error(errno.ENOSPC)

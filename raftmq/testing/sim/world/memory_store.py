@@ -91,6 +91,8 @@ class MemoryLog:
     def trim(self, index: LogIndex, offset: Offset) -> None:
         del self.entries[: self.position(index)]
         del self.batches[: self.batch_from(offset)]
+        if (self.next_index or 0) < index:
+            self.next_index = index
 
 
 @dataclass(slots=True)
@@ -259,7 +261,8 @@ class MemoryStore:
         self._append(ops)
         self._disk.synced = len(self._disk.journal)
         mark = self._disk.mark = first_mark(disk, mark, self.replicas(), self._disk.sequence)
-        self._term, self._groups = mark.term, mark.groups
+        self._term = mark.term
+        self._groups = mark.groups
         self.identity = StoreIdentity(disk.store_id, disk.boot_count, self.suspect_reason is not None, disk.lost)
 
     # -- faults ----------------------------------------------------------------------------------------------------
@@ -536,6 +539,13 @@ class MemoryStore:
         while disk.synced > _KEPT_SYNCED:
             disk.base.apply(disk.journal.pop(0))
             disk.synced -= 1
+
+    def next_index(self, generation: Generation) -> LogIndex | None:
+        return self._log(generation).next_index
+
+    def has_room(self, size: int) -> bool:
+        """Return True, so that the simulated disk fills up in the middle of a write."""
+        return True
 
     def sync_log(self) -> None:
         self.check()

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from random import Random
 from typing import TYPE_CHECKING
 
 from raftmq.core.metadata.feature_gates import CLUSTER_VERSION, SEGMENT_FILES
 from raftmq.node.io_interfaces import StorageError, StorageExhausted, StorageStalled
-from raftmq.node.storage.segments.mover import Mover, Step
+from raftmq.node.storage.segments.appender import Step
+from raftmq.node.storage.segments.mover import Mover
 from raftmq.node.storage.segments.sizes import SegmentSizes
 from raftmq.node.wiring import NodeCore
 from raftmq.testing.sim.world.process import between
@@ -55,9 +56,10 @@ def draw_segments(rng: Random) -> SegmentPlan | None:
     )
     interval = rng.choice((30_000, 200_000, 600_000))
     enabled_after = rng.choice((0, 0, 0, 2_000_000))
-    return SegmentPlan(
-        sizes, interval, enabled_after, rng.choice((1, 4, 16)), rng.choice((SEGMENT_FILES, CLUSTER_VERSION))
-    )
+    summary_every = rng.choice((1, 4, 16))
+    format_version = rng.choice((SEGMENT_FILES, CLUSTER_VERSION))
+    sizes = replace(sizes, direct_bytes_min=rng.choice((1, 100, 400, sizes.direct_bytes_min)))
+    return SegmentPlan(sizes, interval, enabled_after, summary_every, format_version)
 
 
 class SimMover:

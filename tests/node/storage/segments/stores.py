@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
+from dataclasses import replace
 
 from raftmq.common.ids import StoreId
 from raftmq.node.storage.disk_store import DiskStore
@@ -16,6 +17,8 @@ from tests.support.storage.rocks_store import abandon
 TINY = SegmentSizes(
     page_bytes=16, block_bytes=250, move_bytes_min=1, move_bytes_max=400, segment_bytes_min=900, segment_bytes_max=2_000
 )
+DIRECT = replace(TINY, direct_bytes_min=300, move_bytes_max=2_000)
+"""With these sizes, about half of the tests' appends go straight to their files."""
 
 
 def run(steps):

@@ -4,9 +4,10 @@ segment files, and after a crash the logs must be as they were after some write 
 from __future__ import annotations
 
 from collections import Counter
+from contextlib import suppress
 from copy import deepcopy
 from dataclasses import replace
-from itertools import chain
+from itertools import chain, islice
 from random import Random
 
 import pytest
@@ -16,21 +17,23 @@ from raftmq.node.io_interfaces import PutNode, StorageError, StorageExhausted, S
 from raftmq.node.storage.segments.catalog import file_name
 from raftmq.testing.sim.world.memory_store import MemoryStore
 from tests.node.storage.build import EVERYTHING, GENERATION, NODE, LogBuilder, drop, mixed_log, put, put_row
-from tests.node.storage.segments.stores import Disk
+from tests.node.storage.segments.stores import DIRECT, TINY, Disk
 
 GENERATIONS = (1, 2)
 
 
 class Run:
-    def __init__(self, seed, path=None):
+    def __init__(self, seed, path=None, sizes=TINY):
         self.rng = Random(seed)
-        self.disk = Disk(path, seed=seed)
+        self.disk = Disk(path, seed=seed, sizes=sizes)
         self.model = MemoryStore(node=NODE, store_id=StoreId(1))
         self.logs = {generation: (LogBuilder(), 1) for generation in GENERATIONS}
         """Each log with all its entries, and its first index that is not trimmed."""
         self.history = [([], deepcopy(self.logs))]
         """Each write, and the logs after it."""
         self.synced = 0
+        self.completed = 0
+        """The number of the last write that has returned."""
         self.steps = None
         self.sealed = {}
         self.seen = Counter()
@@ -69,7 +72,36 @@ class Run:
         ops.append(PutNode("writes", b"%d" % len(self.history)))
         self.history.append((ops, {number: (_copy(each), first) for number, (each, first) in self.logs.items()}))
         self.model.write(ops)
-        self.disk.store.write(ops)
+        if kind == "append" and self.disk.sizes is DIRECT and self.rng.random() < 0.15:
+            self._crash_while_writing(ops)
+        else:
+            self._write(ops)
+
+    def _write(self, ops):
+        store = self.disk.store
+        written_bytes = store.direct_writer.written_bytes
+        if self.disk.memory is not None and self.rng.random() < 0.05:
+            self.disk.memory.stall_next_write()
+            with pytest.raises((StorageStalled, StorageError)):
+                store.write(ops)
+        try:
+            store.write(ops)
+        except StorageError:
+            self.seen["failed direct sync"] += 1
+            self.kill()
+        else:
+            self.completed = len(self.history) - 1
+            self.seen["direct"] += store.direct_writer.written_bytes > written_bytes
+
+    def _crash_while_writing(self, ops):
+        steps = self.disk.store.direct_writer.write(ops)
+        with suppress(StorageError):
+            for step in islice(steps, self.rng.randint(1, 4)):
+                self.seen[f"directly {step}"] += 1
+        if self.disk.memory is not None and self.rng.random() < 0.7:
+            self.cut_power()
+        else:
+            self.kill()
 
     def _entry(self, log):
         wall_ms = (log.entries[-1].wall_ms if log.entries else 0) + self.rng.choice((0, 300, 2_000))
@@ -106,14 +138,20 @@ class Run:
             self.disk.store.files.is_full = self.disk.store.files.fails_next_sync = False
         self.steps = None
         self.disk.kill()
-        self.compare()
+        self._rewind(to_at_least=self.completed)
 
     def cut_power(self):
         self.steps = None
         self.sealed.clear()  # The write that sealed a file may be lost.
         self.disk.memory.crash(self.rng)
-        self.synced, synced = int(self.disk.reopen().node_value("writes") or 0), self.synced
-        assert self.synced >= synced
+        self.disk.reopen()
+        self._rewind(to_at_least=self.synced)
+
+    def _rewind(self, to_at_least):
+        """Forget the writes that the disk has lost, and compare the rest."""
+        self.synced = int(self.disk.store.node_value("writes") or 0)
+        assert self.synced >= to_at_least
+        self.completed = self.synced
         del self.history[self.synced + 1 :]
         self.logs = {number: (_copy(log), start) for number, (log, start) in self.history[-1][1].items()}
         self.model = MemoryStore(node=NODE, store_id=StoreId(1))
@@ -164,9 +202,20 @@ def test_segment_store_loses_or_changes_no_entry_under_random_crashes_and_disk_f
     assert min(seen[what] for what in ("moved", "removed", "named", "failed sync", "full")) > 20, seen
 
 
+def test_direct_writes_lose_or_change_no_entry_under_crashes_at_every_step_and_disk_faults():
+    seen = sum((Run(seed, sizes=DIRECT).play(300) for seed in range(1, 41)), Counter())
+    events = ("direct", "directly written", "directly synced", "directly named", "failed direct sync", "moved", "full")
+    assert min(seen[event] for event in events) > 10, seen
+
+
 @pytest.mark.parametrize("seed", [1, 2, 3])
 def test_segment_store_passes_the_random_fault_workload_on_real_files_and_rocksdb(seed, tmp_path):
     assert Run(seed, tmp_path / "data").play(400)["moved"] > 10
+
+
+@pytest.mark.parametrize("seed", [1, 2])
+def test_direct_writes_pass_the_random_fault_workload_on_real_files_and_rocksdb(seed, tmp_path):
+    assert Run(seed, tmp_path / "data", DIRECT).play(300)["direct"] > 10
 
 
 def test_log_read_returns_all_batches_if_they_move_from_rocksdb_to_a_segment_mid_read():
