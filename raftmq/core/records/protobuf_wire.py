@@ -41,6 +41,11 @@ def varint(number: int) -> bytes:
     return bytes(groups)
 
 
+def encode_field(number: int, parts: list[bytes]) -> list[bytes]:
+    """Return the parts of the length-delimited field `number`, whose value is the concatenation of `parts`."""
+    return [varint(number << 3 | _BYTES) + varint(sum(map(len, parts))), *parts]
+
+
 def _read_varint(data: bytes, at: int) -> tuple[int, int]:
     """Read the varint at `at`, and return it with the position after it."""
     byte = data[at]

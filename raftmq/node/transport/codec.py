@@ -11,6 +11,7 @@ replica other than the stream's) are dropped and reported as faults. The rest of
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import replace
 from enum import IntEnum
 from functools import lru_cache, partial
 from typing import Any, TypeVar, cast
@@ -33,6 +34,7 @@ from raftmq.core.raft.messages import (
 from raftmq.core.raft.types import Entry, EntryKind, SnapshotMeta
 from raftmq.core.records.log_entry import CorruptEntry, LogEntry
 from raftmq.core.records.log_entry import decode as decode_entry
+from raftmq.core.records.protobuf_wire import encode_field
 from raftmq.core.records.raft_membership_codec import decode_membership, membership_from_proto, membership_to_proto
 from raftmq.internal.v1 import peer_pb2
 from raftmq.node.io_interfaces import (
@@ -56,6 +58,7 @@ NODE_MAX = 2**31 - 1
 WALL_MS_MAX = 2**48
 """In milliseconds since 1970, this is the year 10889."""
 PORT_MAX = 65_535
+LARGE_ENTRY_BYTES = 64 * 1024
 
 _Wire = TypeVar("_Wire")
 _Domain = TypeVar("_Domain")
@@ -128,9 +131,30 @@ def encode_frame(frame: Frame) -> list[Piece]:
 
 def encode_message(item: GroupMessage) -> bytes:
     """Encode a frame that holds only the Raft message `item`."""
+    message = item.message
+    if type(message) is AppendEntries and message.entries and message.entries[-1].size >= LARGE_ENTRY_BYTES:
+        return _encode_large_append(item.group, message)
     frame = peer_pb2.Frame()
     _encode_message(item, frame.messages.add())
     return frame.SerializeToString()
+
+
+def _encode_large_append(group: GroupId, message: AppendEntries) -> bytes:
+    """Encode an append with one copy of its payloads, where protobuf would make three.
+
+    The entries follow the other fields in a second ``append_entries``, which a parser merges into the first.
+    """
+    head = peer_pb2.RaftMessage()
+    _encode_message(GroupMessage(group, replace(message, entries=())), head)
+    entries: list[bytes] = []
+    for entry in message.entries:
+        sealed = entry.payload
+        assert isinstance(sealed, LogEntry), "only sealed entries leave a node"
+        header = encode_field(peer_pb2.WireEntry.HEADER_FIELD_NUMBER, [sealed.row])
+        payload = encode_field(peer_pb2.WireEntry.PAYLOAD_FIELD_NUMBER, [sealed.payload])
+        entries += encode_field(peer_pb2.AppendEntries.ENTRIES_FIELD_NUMBER, header + payload)
+    body = encode_field(peer_pb2.RaftMessage.APPEND_ENTRIES_FIELD_NUMBER, entries)
+    return b"".join(encode_field(peer_pb2.Frame.MESSAGES_FIELD_NUMBER, [head.SerializeToString(), *body]))
 
 
 def _encode_heartbeat(heartbeat: NodeHeartbeat, to: peer_pb2.NodeHeartbeat) -> None:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from unittest.mock import patch
+
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -29,6 +31,7 @@ from raftmq.node.io_interfaces import (
     NodeHeartbeat,
     NodeHeartbeatAck,
 )
+from raftmq.node.transport import codec
 from raftmq.node.transport.codec import TERM_MAX, Decoded, Lane, decode_frame, encode_frame, parse_frame
 from tests.node.storage.build import sealed
 
@@ -122,6 +125,15 @@ def in_lane_order(frame: Frame) -> Frame:
 def test_peer_frame_round_trips_through_the_codec(frame: Frame) -> None:
     pieces = encode_frame(frame)
     assert decoded(b"".join(piece.data for piece in pieces)) == Decoded(in_lane_order(frame))
+
+
+@given(appends(), groups)
+@settings(max_examples=100, deadline=None)
+def test_append_that_is_encoded_without_protobuf_has_the_same_fields(message: AppendEntries, group: GroupId) -> None:
+    item = GroupMessage(group, message)
+    with patch.object(codec, "LARGE_ENTRY_BYTES", 0):
+        by_hand = codec.encode_message(item)
+    assert parse_frame(by_hand) == parse_frame(codec.encode_message(item))
 
 
 @given(frames, frames)

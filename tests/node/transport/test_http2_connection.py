@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import random
 import struct
+import tracemalloc
 
 import hpack
 import pytest
@@ -105,6 +106,27 @@ async def test_http2_client_calls_are_accepted_by_a_strict_server():
     wire.connection.data_received(judge.data_to_send())
     assert (got, await call.answer(), await call.answer()) == (framed(message), b"answer", None)
     assert wire.take() == b"", "a call that both sides have ended needs no reset"
+    wire.connection.close("done")
+
+
+async def test_large_message_is_copied_once_when_it_arrives_and_not_when_it_is_sent():
+    size, step = 1_000_000, 100_000
+    wire, sent = echoing(), []
+    wire.writelines = sent.extend
+    settings = {frames.SettingsFrame.INITIAL_WINDOW_SIZE: 2 * size, frames.SettingsFrame.MAX_FRAME_SIZE: step}
+    credit = frames.SettingsFrame(0, settings).serialize() + frames.WindowUpdateFrame(0, 2 * size).serialize()
+    wire.connection.data_received(GREETING + credit + opening(1))
+    data = framed(random.Random(1).randbytes(size))
+    reads = [frames.DataFrame(1, data[at : at + step]).serialize() for at in range(0, len(data), step)]
+    tracemalloc.start()
+    try:
+        for read in reads:
+            wire.connection.data_received(read)
+        _, peak_bytes = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert b"".join(part for part in sent if isinstance(part, memoryview)) == data
+    assert peak_bytes < 1.1 * size
     wire.connection.close("done")
 
 

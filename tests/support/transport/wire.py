@@ -29,6 +29,9 @@ class Wire:
         self.written += data
         self.writes += 1
 
+    def writelines(self, parts):
+        self.write(b"".join(parts))
+
     def take(self):
         taken = bytes(self.written)
         self.written = bytearray()

@@ -276,6 +276,12 @@ class Connection(asyncio.Protocol):
         if transport is not None and not self.reason and not transport.is_closing():
             transport.write(data)
 
+    def write_parts(self, parts: list[bytes | memoryview]) -> None:
+        """Write `parts` without joining them first. They must not change afterwards."""
+        transport = self._transport
+        if transport is not None and not self.reason and not transport.is_closing():
+            transport.writelines(parts)
+
     def headers_frame(self, call: int, block: bytes, flags: int = 0) -> bytes:
         """Return the frame for a header block. It must be written before any later one."""
         if self._table_size_update:
