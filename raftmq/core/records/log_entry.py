@@ -47,15 +47,18 @@ _FIXED = struct.Struct(">BBHQQQIQQIII")
 FIXED_BYTES = _FIXED.size
 """The size of the part of a row that precedes the chain hash."""
 _CRC = struct.Struct(">I")
-_INLINE_AT = _FIXED.size + CHAIN_BYTES
+INLINE_AT = _FIXED.size + CHAIN_BYTES
 _CRC_AT = -_CRC.size
 _PAYLOAD_LENGTH = slice(52, 56)
 _KINDS = {kind.value: kind for kind in EntryKind}
 assert _FIXED.size == 60
-ROW_BYTES = _INLINE_AT + _CRC.size
+ROW_BYTES = INLINE_AT + _CRC.size
 """The size of a row without its inline part."""
 ROW_POSITION = struct.Struct(">4xQ8xQI16xII")
 """Extracts a row's index, base offset, count, inline length and payload length, for passing over it cheaply."""
+ROW_BATCH = struct.Struct(">2xHQQQI8xQIII")
+"""Extracts what a consumer's read needs of a row: its version, index, term, base offset, count, wall stamp, inline
+length, payload length and payload checksum."""
 
 
 class CorruptEntry(ValueError):
@@ -234,9 +237,9 @@ def decode(row: bytes, payload: bytes | None) -> LogEntry:
         count,
         log_tick,
         wall_ms,
-        row[_INLINE_AT:_CRC_AT],
+        row[INLINE_AT:_CRC_AT],
         payload,
         payload_crc,
-        row[_FIXED.size : _INLINE_AT],
+        row[_FIXED.size : INLINE_AT],
         row,
     )

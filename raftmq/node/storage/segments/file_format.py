@@ -7,9 +7,9 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Iterator, Sequence
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
-from raftmq.core.records.log_entry import ROW_BYTES, ROW_POSITION, CorruptEntry, LogEntry, crc32c
+from raftmq.core.records.log_entry import INLINE_AT, ROW_BATCH, ROW_BYTES, ROW_POSITION, CorruptEntry, LogEntry, crc32c
 
 MAGIC = b"RMQS"
 FORMAT = 1
@@ -102,10 +102,30 @@ def decode_index(content: bytes, expected_crc: int) -> list[Block]:
     return list(map(Block._make, _BLOCK.iter_unpack(body[: -_TRAILER.size])))
 
 
-def split_rows(block: Block, rows: bytes, first_index: int) -> Iterator[StoredEntry]:
-    """Yield the entries of `block` from `first_index` on, given its `rows`."""
+def verified_rows(block: Block, rows: bytes) -> bytes:
     if len(rows) != block.rows_bytes or crc32c(rows) != block.rows_crc:
         raise CorruptEntry(f"the block at byte {block.position} fails its checksum")
+    return rows
+
+
+def split_fields(block: Block, rows: bytes) -> Iterator[tuple[tuple[Any, ...], bytes, int]]:
+    """Yield the ``ROW_BATCH`` fields, the inline part and the payload's position of each entry of `block`.
+
+    The `rows` must be verified. Their checksum covers every row, so the rows' own are not computed again.
+    """
+    at = 0
+    payload_at = block.position + len(rows)
+    while at < len(rows):
+        fields = ROW_BATCH.unpack_from(rows, at)
+        inline_bytes, payload_bytes, _ = fields[-3:]
+        yield fields, rows[at + INLINE_AT : at + INLINE_AT + inline_bytes], payload_at
+        at += ROW_BYTES + inline_bytes
+        payload_at += payload_bytes
+
+
+def split_rows(block: Block, rows: bytes, first_index: int) -> Iterator[StoredEntry]:
+    """Yield the entries of `block` from `first_index` on, given its `rows`."""
+    verified_rows(block, rows)
     at = 0
     payload_at = block.position + len(rows)
     while at < len(rows):

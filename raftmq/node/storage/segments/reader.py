@@ -10,13 +10,24 @@ from contextlib import contextmanager
 from typing import NamedTuple
 
 from raftmq.common.ids import Generation, LogIndex, Offset
-from raftmq.core.records.log_entry import ROW_BYTES, CorruptEntry, LogEntry, decode
+from raftmq.core.records.batch import MIRRORED_VERSION
+from raftmq.core.records.log_entry import CorruptEntry, LogEntry, crc32c, decode
 from raftmq.node.io_interfaces import BatchRow, SegmentDamaged, StorageError, StorageExhausted
 from raftmq.node.storage import file_descriptors
 from raftmq.node.storage.resource_exhaustion import storage_error
 from raftmq.node.storage.segments.catalog import Segment, Segments, file_name
-from raftmq.node.storage.segments.file_format import Block, StoredEntry, decode_index, index_bytes, split_rows
+from raftmq.node.storage.segments.file_format import (
+    Block,
+    StoredEntry,
+    decode_index,
+    index_bytes,
+    split_fields,
+    split_rows,
+    verified_rows,
+)
 from raftmq.node.storage.segments.files import Files, OpenFile
+
+_LEAST_AHEAD_BYTES = 8 * 1024
 
 _Reaches = Callable[[Segment | Block], bool]
 """Whether a segment or block ends late enough to matter to a read. Once true along a log, it stays true."""
@@ -30,30 +41,62 @@ class _Opened(NamedTuple):
 
 class _Window:
     """Reads one segment file in ascending order. It reads `ahead` bytes at once, because a thread may wait milliseconds
-    for the GIL after each system call."""
+    for the GIL after each system call. The methods raise SegmentDamaged or StorageExhausted."""
 
-    def __init__(self, generation: Generation, segment: Segment, opened: _Opened, ahead: int) -> None:
+    def __init__(self, generation: Generation, segment: Segment, opened: _Opened) -> None:
+        self.segment = segment
+        self.ahead = 0
         self._generation = generation
-        self._segment = segment
         self._opened = opened
-        self._ahead = ahead
         self._buffer = b""
-        self._at = 0
+        self._position = 0
 
-    def read(self, position: int, size: int) -> bytes:
-        begin = position - self._at
-        if size and not 0 <= begin <= len(self._buffer) - size:
-            ahead = min(self._ahead, self._opened.length - position)
-            self._buffer = self._opened.file.read(position, max(size, ahead))
-            self._at = position
-            begin = 0
-        return self._buffer[begin : begin + size]
+    def rows(self, block: Block) -> bytes:
+        """Return the verified rows of a block."""
+        try:
+            return verified_rows(block, self._read(block.position, block.rows_bytes))
+        except (CorruptEntry, OSError) as error:
+            raise _unreadable(self._generation, self.segment, error) from error
+
+    def stored_entries(self, block: Block, first_index: int) -> Iterator[StoredEntry]:
+        """Yield the entries of a block from `first_index` on, as far as they belong to the log."""
+        try:
+            rows = self._read(block.position, block.rows_bytes)
+            for stored in split_rows(block, rows, max(first_index, self.segment.first_index)):
+                if stored.log_index >= self.segment.next_index:
+                    return
+                yield stored
+        except (CorruptEntry, OSError) as error:
+            raise _unreadable(self._generation, self.segment, error) from error
 
     def entry(self, stored: StoredEntry, *, has_payload: bool) -> LogEntry:
         try:
-            return decode(stored.row, self.read(stored.payload_at, stored.payload_bytes) if has_payload else None)
+            return decode(stored.row, self._read(stored.payload_at, stored.payload_bytes) if has_payload else None)
         except (CorruptEntry, OSError) as error:
-            raise _unreadable(self._generation, self._segment, error) from error
+            raise _unreadable(self._generation, self.segment, error) from error
+
+    def payload(self, position: int, size: int, crc: int) -> bytes:
+        try:
+            payload = self._read(position, size)
+            if len(payload) != size or crc32c(payload) != crc:
+                raise CorruptEntry("log entry payload checksum mismatch")
+        except (CorruptEntry, OSError) as error:
+            raise _unreadable(self._generation, self.segment, error) from error
+        return payload
+
+    def _read(self, position: int, size: int) -> bytes:
+        begin = position - self._position
+        if size and not 0 <= begin <= len(self._buffer) - size:
+            ahead = min(self.ahead, self._opened.length - position)
+            self._buffer = self._opened.file.read(position, max(size, ahead))
+            self._position = position
+            begin = 0
+        return self._buffer[begin : begin + size]
+
+
+def _with_rows(size: int) -> int:
+    """Estimate how much of a file holds `size` bytes of entries, given the rows, commands and indexes between them."""
+    return size + size // 32 + _LEAST_AHEAD_BYTES
 
 
 def _unreadable(generation: Generation, segment: Segment, error: Exception) -> SegmentDamaged | StorageExhausted:
@@ -119,21 +162,30 @@ class SegmentReader:
         The first one need not fit."""
         found: list[BatchRow] = []
         # `offset` advances with the read, so that blocks which hold only commands are passed over.
-        walk = self._walk(generation, segments, lambda each: each.next_offset > offset, 0, max_bytes)
+        blocks = self._blocks(generation, segments, lambda each: each.next_offset > offset)
         with _ending_at_damage(found):
-            for window, stored in walk:
-                if stored.next_offset <= offset:
-                    continue
-                if not stored.records or stored.next_offset - stored.records > offset:
-                    raise StorageError(
-                        f"no batch holds offset {offset} in a replica's stored log (storage generation {generation})"
-                    )
-                max_bytes -= len(stored.row) - ROW_BYTES + stored.payload_bytes
-                if stored.next_offset > end or (max_bytes < 0 and found):
-                    break
-                found.append(BatchRow.of(window.entry(stored, has_payload=True)))
-                if (offset := stored.next_offset) >= end:
-                    break
+            for window, block in blocks:
+                # The first block may begin with batches that are skipped.
+                window.ahead = _with_rows(max_bytes if found else max_bytes + self._block_bytes)
+                indexes = range(window.segment.first_index, window.segment.next_index)
+                for fields, header, position in split_fields(block, window.rows(block)):
+                    version, index, term, base_offset, count, wall_ms, _, size, crc = fields
+                    if base_offset + count <= offset or index not in indexes:
+                        continue
+                    if base_offset > offset:
+                        raise StorageError(
+                            f"no batch holds offset {offset} in a replica's stored log (storage generation "
+                            f"{generation})"
+                        )
+                    offset = base_offset + count
+                    max_bytes -= len(header) + size
+                    if offset > end or (max_bytes < 0 and found):
+                        return found
+                    payload = window.payload(position, size, crc)
+                    batch = BatchRow(base_offset, count, index, term, wall_ms, header, payload)
+                    found.append(batch.with_gaps() if version == MIRRORED_VERSION else batch)
+                    if offset == end:
+                        return found
         return found
 
     def offset_at(self, generation: Generation, segments: Segments, wall_ms: int) -> Offset | None:
@@ -174,32 +226,30 @@ class SegmentReader:
         self, generation: Generation, segments: Segments, reaches: _Reaches, first_index: int, ahead: int
     ) -> Iterator[tuple[_Window, StoredEntry]]:
         """Yield the log's entries from `first_index` on that are in blocks for which `reaches` is true."""
-        for at in range(bisect_left(segments, True, key=reaches), len(segments)):
-            if reaches(segment := segments[at]):
-                if at and file_name(generation, segment.number) not in self._opened:
-                    # Reads move forward, so a scan would otherwise leave every file behind it open.
-                    self.forget(file_name(generation, segments[at - 1].number))
-                yield from self._walk_file(generation, segment, reaches, first_index, ahead)
+        for window, block in self._blocks(generation, segments, reaches):
+            window.ahead = ahead and ahead + 2 * self._block_bytes
+            for stored in window.stored_entries(block, first_index):
+                yield window, stored
 
-    def _walk_file(
-        self, generation: Generation, segment: Segment, reaches: _Reaches, first_index: int, ahead: int
-    ) -> Iterator[tuple[_Window, StoredEntry]]:
-        name = file_name(generation, segment.number)
-        first_index = max(first_index, segment.first_index)
-        try:
-            opened = self._open(name, segment)
-            window = _Window(generation, segment, opened, ahead and ahead + 2 * self._block_bytes)
+    def _blocks(self, generation: Generation, segments: Segments, reaches: _Reaches) -> Iterator[tuple[_Window, Block]]:
+        """Yield the blocks with entries of the log for which `reaches` is true."""
+        for at in range(bisect_left(segments, True, key=reaches), len(segments)):
+            if not reaches(segment := segments[at]):
+                continue
+            name = file_name(generation, segment.number)
+            if at and name not in self._opened:
+                # Reads move forward, so a scan would otherwise leave every file behind it open.
+                self.forget(file_name(generation, segments[at - 1].number))
+            try:
+                opened = self._open(name, segment)
+            except (CorruptEntry, OSError) as error:
+                raise _unreadable(generation, segment, error) from error
+            window = _Window(generation, segment, opened)
             for block in opened.blocks[bisect_left(opened.blocks, True, key=reaches) :]:
-                if block.next_index <= first_index or not reaches(block):
-                    continue
-                for stored in split_rows(block, window.read(block.position, block.rows_bytes), first_index):
-                    if stored.log_index >= segment.next_index:
-                        return
-                    yield window, stored
+                if block.next_index > segment.first_index and reaches(block):
+                    yield window, block
                 if block.next_index >= segment.next_index:
-                    return
-        except (CorruptEntry, OSError) as error:
-            raise _unreadable(generation, segment, error) from error
+                    break
 
     def _open(self, name: str, segment: Segment) -> _Opened:
         with self._lock:
