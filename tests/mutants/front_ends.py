@@ -17,6 +17,7 @@ from raftmq.node.monitoring import diagnostics
 from raftmq.node.partition.leader import queue_full
 from raftmq.node.queues.inherited_leases import InheritedLeases
 from raftmq.protocols.amqp.connections.channel_consumers import ChannelSubscriber
+from raftmq.protocols.amqp.durable.batch_producer import BatchProducer
 from raftmq.protocols.amqp.durable.durable_queues import Topic
 from raftmq.protocols.amqp.queues import publish_batcher
 from raftmq.protocols.amqp.queues.leased_delivery import LeasedQueue
@@ -74,22 +75,22 @@ def fetch_session_omits_records(patch: Patch) -> None:
 def amqp_confirm_without_retry(patch: Patch) -> None:
     """An AMQP message is confirmed although its append has failed or timed out."""
 
-    @instead(patch, Topic, "_produce")
-    async def _(produce, topic, partition, batch):
+    @instead(patch, BatchProducer, "_produce")
+    async def _(produce, producer, partition, batch):
         with suppress(RaftmqError, TimeoutError):
-            await asyncio.wait_for(produce(topic, partition, batch), 0.5)
+            await asyncio.wait_for(produce(producer, partition, batch), 0.5)
 
 
 @front_end_mutant
 def amqp_retry_as_a_new_producer(patch: Patch) -> None:
     """An AMQP batch whose response was lost is retried under a new producer id, and stored twice."""
 
-    @instead(patch, Topic, "_produce")
-    async def _(produce, topic, partition, batch):
-        await produce(topic, partition, batch)
+    @instead(patch, BatchProducer, "_produce")
+    async def _(produce, producer, partition, batch):
+        await produce(producer, partition, batch)
         if batch.header.first_sequence == 2:
-            topic._producer = 0
-            await produce(topic, partition, batch)
+            producer._producer = 0
+            await produce(producer, partition, batch)
 
 
 @front_end_mutant

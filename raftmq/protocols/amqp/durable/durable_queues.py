@@ -1,17 +1,17 @@
 """Durable AMQP queues. Each is stored as a topic: publishers append to it, and consumers lease its messages through a
 work queue (queue group) named "amqp".
 
-A message is confirmed when its batch has been acknowledged with ``acks=ALL``. A batch with an unknown outcome is
-retried without a time limit under the same producer id and sequence number. A leader change therefore neither loses nor
-duplicates a message, and publishers see only a late confirm.
+A message is confirmed when its batch has been acknowledged with ``acks=ALL``.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Sequence
+from bisect import bisect_right
+from collections.abc import Callable, Sequence
 from functools import partial
-from itertools import count
+from itertools import accumulate
+from operator import itemgetter
 from typing import Any
 
 from raftmq.common import rpc_methods
@@ -26,27 +26,21 @@ from raftmq.core.records.batch import (
     HEADER_BYTES_MAX,
     PRIORITY_MAX,
     OwnBatch,
-    check_batch,
     partition_for_key,
+    seal_own_batch,
 )
-from raftmq.core.records.log_entry import crc32c
 from raftmq.errors import (
     MessageTooLarge,
-    Outcome,
-    OutOfOrderSequence,
     QueueFull,
     RaftmqError,
-    UnknownProducer,
     UnknownTopic,
 )
-from raftmq.node.broker.dispatch.checked_append import ANY_SIZE, CheckedAppend
 from raftmq.node.broker.dispatch.request_validation import milliseconds
 from raftmq.node.broker.queues.receive import ACKS_MAX
-from raftmq.node.partition.leader.append import Acks
 from raftmq.node.queues.settings import acks_are_awaited
-from raftmq.node.replica.local_replicas import complete_future
 from raftmq.protocols import privileged_calls
 from raftmq.protocols.amqp.declarations import GROUP, LEASE_MS, Declaration, from_label
+from raftmq.protocols.amqp.durable.batch_producer import BatchProducer
 from raftmq.protocols.amqp.durable.burst_pacing import BurstPacer
 from raftmq.protocols.amqp.effective_arguments import with_policy
 from raftmq.protocols.amqp.queues.consumer_selection import Demand
@@ -68,6 +62,25 @@ _Item = tuple[bytes, int, bytes | None]
 _NEVER_FITS: _Item = (b"", 0, None)
 """A placeholder for a message that is too large even for an empty queue. It waits in a batch of its own, so that
 rejections and their dead letters keep the order of publishing."""
+BATCHES_TOGETHER = 4
+"""A queue without a length limit has up to this many full batches in flight, which share their syncs."""
+
+
+def _runs(items: list[_Item], batch_bytes: int) -> list[list[_Item]]:
+    """Split `items` into batches of up to `batch_bytes`, or of one larger record."""
+    ends = list(accumulate(map(len, map(itemgetter(0), items)), initial=0))
+    runs: list[list[_Item]] = []
+    first = 0
+    while first < len(items):
+        end = max(first + 1, bisect_right(ends, ends[first] + batch_bytes) - 1)
+        runs.append(items[first:end])
+        first = end
+    return runs
+
+
+def _sealed(items: list[_Item]) -> OwnBatch:
+    header = types_pb2.BatchHeader(count=len(items), priority=max(map(itemgetter(1), items)))
+    return seal_own_batch(header, b"".join(map(itemgetter(0), items)))
 
 
 def declared_of(topic: TopicRecord) -> Declaration:
@@ -99,9 +112,8 @@ class Topic(Outbox[_Item]):
         self._has_consumers = has_consumers
         self._pacer = BurstPacer(partial(self.count, is_use=False), may_have_credit)
         self._is_paced = False
-        """Whether the queue had a length limit when ``_limits`` was last called, as it is right before ``_admit``."""
-        self._producer = 0
-        self._sequences: dict[int, int] = {}
+        """Whether the queue had a length limit when its last batch was formed."""
+        self._producer = BatchProducer(context, self._record, self._pause)
         self._turn = 0
 
     def follow_policy(self, record: TopicRecord) -> None:
@@ -127,7 +139,7 @@ class Topic(Outbox[_Item]):
 
     def put(self, envelope: Envelope, body: bytes, receipt: Receipt, delay_ms: int = 0) -> None:
         if self._is_always_full or (self._rejects_by_size and self._exceeds_limit(body)):
-            self._add(_NEVER_FITS, BATCH_BYTES + 1, receipt)
+            self._add(_NEVER_FITS, BATCHES_TOGETHER * BATCH_BYTES + 1, receipt)
             return
         if self._is_paced:
             self._pacer.publishers.add(self._context.flow())
@@ -165,28 +177,26 @@ class Topic(Outbox[_Item]):
         settings = self._settings()
         return settings is not None and 0 < settings.max_depth_bytes < len(body)
 
-    def _limits(self) -> tuple[int, int]:
-        """Return the maximum number of messages and of bytes in the next batch. A batch must fit the queue's length
-        limit, because an empty queue accepts a batch of any size.
-        """
+    async def _admit(self, waiting: int, size: int) -> tuple[int, int]:
+        """A batch must fit the queue's length limit, because an empty queue accepts a batch of any size."""
         settings = self._settings()
-        record = self._context.cluster.image.topics.get(self._name)
-        self._is_paced = settings is not None and bool(settings.max_depth_records or settings.max_depth_bytes)
         most = BATCH_MAX
-        free_bytes = BATCH_BYTES
-        if record is not None:
-            free_bytes = min(free_bytes, record.settings.max_batch_bytes - HEADER_BYTES_MAX)
+        most_bytes = self._batch_bytes() if waiting > 1 else BATCH_BYTES
+        self._is_paced = settings is not None and bool(settings.max_depth_records or settings.max_depth_bytes)
         if settings is not None and settings.depth.holds_back:
-            return min(most, settings.max_depth_records or most), min(
-                free_bytes, settings.max_depth_bytes or free_bytes
-            )
-        return most, free_bytes
+            most = min(most, settings.max_depth_records or most)
+            most_bytes = min(most_bytes, settings.max_depth_bytes or most_bytes)
+        elif not self._is_paced:
+            most_bytes *= BATCHES_TOGETHER
+        if settings is not None and self._is_paced:
+            by_size = settings.max_depth_bytes and max(1, settings.max_depth_bytes * waiting // size)
+            length = min(filter(None, (settings.max_depth_records, by_size)))
+            most = min(most, await self._pacer.admit(waiting, length))
+        return min(most, waiting), most_bytes
 
-    async def _admit(self, waiting: int, size: int) -> int:
-        if not self._is_paced or (settings := self._settings()) is None:
-            return waiting
-        by_size = settings.max_depth_bytes and max(1, settings.max_depth_bytes * waiting // size)
-        return await self._pacer.admit(waiting, min(filter(None, (settings.max_depth_records, by_size))))
+    def _batch_bytes(self) -> int:
+        record = self._context.cluster.image.topics.get(self._name)
+        return BATCH_BYTES if record is None else min(BATCH_BYTES, record.settings.max_batch_bytes - HEADER_BYTES_MAX)
 
     async def _send(self, items: list[_Item]) -> Sequence[RaftmqError | None]:
         """Send each keyed record to its key's partition, and all others to the next partition in turn."""
@@ -206,8 +216,19 @@ class Topic(Outbox[_Item]):
         return [errors.get(position) for position in range(len(items))]
 
     async def _send_to(self, partition: int, items: list[_Item]) -> Sequence[RaftmqError | None]:
+        """Send records in as few batches as their size allows."""
+        if len(items) == 1 or len(runs := _runs(items, self._batch_bytes())) == 1:
+            return await self._send_batch(partition, items, _sealed(items))
+        batches = [_sealed(run) for run in runs]
+        stored = await self._producer.append_together(partition, batches)
+        errors: list[RaftmqError | None] = [None] * sum(map(len, runs[:stored]))
+        for run, batch in zip(runs[stored:], batches[stored:], strict=True):
+            errors += await self._send_batch(partition, run, batch) or [None] * len(run)
+        return errors
+
+    async def _send_batch(self, partition: int, items: list[_Item], batch: OwnBatch) -> Sequence[RaftmqError | None]:
         try:
-            await self._append(partition, items)
+            await self._producer.append(partition, batch)
         except QueueFull as error:
             if len(items) == 1:
                 return [error]
@@ -225,49 +246,6 @@ class Topic(Outbox[_Item]):
         except RaftmqError as error:
             return [error] * len(items)
         return ()
-
-    async def _append(self, partition: int, items: list[_Item]) -> None:
-        """Append a batch, with retries. Raise RaftmqError if the error is permanent or the queue rejects it as full."""
-        records = b"".join(record for record, _, _ in items)
-        header = types_pb2.BatchHeader(count=len(items), raw_size=len(records), crc32c=crc32c(records))
-        header.priority = max(priority for _, priority, _ in items)
-        batch = OwnBatch(header, records)
-        is_in_doubt = False
-        for tries in count(1):
-            try:
-                await self._produce(partition, batch)
-                return
-            except (UnknownProducer, OutOfOrderSequence):
-                self._producer = 0  # the producer id has expired at the partition
-            except RaftmqError as error:
-                is_in_doubt = is_in_doubt or error.outcome is not Outcome.NOT_APPLIED
-                is_refused = isinstance(error, QueueFull) and error.metadata.get("overflow") != "block"
-                if is_refused or not error.retriable:
-                    self._producer = 0 if is_in_doubt else self._producer  # the sequence number may have been used
-                    raise
-                await self._pause(error, tries)
-
-    async def _produce(self, partition: int, batch: OwnBatch) -> None:
-        group = self._record().partitions[partition].group
-        if not self._producer:
-            self._producer = await self._context.cluster.producer_ids.allocate(1, CALL_MS)
-            self._sequences = {}
-        header = batch.header
-        header.producer_id, header.first_sequence = self._producer, self._sequences.get(partition, 0)
-        await self._store(group, partition, batch)
-        self._sequences[partition] = header.first_sequence + header.count
-
-    def _store(self, group: GroupId, partition: int, batch: OwnBatch) -> Awaitable[object]:
-        """Hand a batch to the leader on this node if that can take it now, and make a Produce call otherwise."""
-        if self._context.view.replicas.leads(group):
-            checked = check_batch(batch, max_batch_bytes=ANY_SIZE)
-            stored: asyncio.Future[object] = asyncio.get_running_loop().create_future()
-            append = CheckedAppend(self._name, partition, checked, Acks.ALL, CALL_MS, self.identity)
-            if self._broker.begin_append(append, partial(complete_future, stored)):
-                return stored
-        request = broker_pb2.ProduceRequest(topic=self._name, topic_id=self.identity, partition=partition)
-        batch.copy_to(request.batch)
-        return self._broker.call(rpc_methods.PRODUCE, request, group=group)
 
     # -- consuming ---------------------------------------------------------------------------------------------------
 

@@ -1,7 +1,7 @@
 """Batches published messages on their way to a topic or to another node.
 
-Only one batch is in flight at a time, so retries cannot reorder messages. All connections share the next batch, which
-grows with the load.
+Messages are sent only when the earlier ones have arrived, so retries cannot reorder them. All connections share the
+next batch, which grows with the load.
 """
 
 from __future__ import annotations
@@ -49,9 +49,8 @@ class Outbox(ABC, Generic[ItemT]):
     async def _run(self) -> None:
         try:
             while self._waiting:
-                most, free_bytes = self._limits()
-                admitted = await self._admit(len(self._waiting), self._waiting_bytes)
-                items, receipts = self._take(min(most, admitted), free_bytes)
+                most, free_bytes = await self._admit(len(self._waiting), self._waiting_bytes)
+                items, receipts = self._take(most, free_bytes)
                 errors = await self._send(items)
                 for receipt, error in zip(receipts, errors or [None] * len(items), strict=True):
                     receipt.done(error)
@@ -82,13 +81,10 @@ class Outbox(ABC, Generic[ItemT]):
         finally:
             self._context.stall_reason = ""
 
-    def _limits(self) -> tuple[int, int]:
-        """Return the maximum number of messages and of bytes in the next batch."""
-        return BATCH_MAX, BATCH_BYTES
-
-    async def _admit(self, waiting: int, size: int) -> int:
-        """Return how many of the `waiting` messages, which have `size` bytes in total, may be sent now."""
-        return waiting
+    async def _admit(self, waiting: int, size: int) -> tuple[int, int]:
+        """Return how many of the `waiting` messages, which have `size` bytes in total, may be sent now, and how many
+        bytes at most."""
+        return min(waiting, BATCH_MAX), BATCH_BYTES
 
     @abstractmethod
     async def _send(self, items: list[ItemT]) -> Sequence[RaftmqError | None]:

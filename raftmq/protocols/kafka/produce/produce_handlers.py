@@ -29,7 +29,7 @@ from raftmq.core.records.batch import (
     open_record_set,
     open_records,
     plain_records,
-    seal_batch,
+    seal_own_batch,
 )
 from raftmq.errors import KeyRequired, NotReady, RaftmqError, UnknownProducer, UnknownTopic
 from raftmq.node.broker.dispatch.checked_append import ANY_SIZE, CheckedAppend
@@ -206,8 +206,7 @@ class ProduceHandler:
             header.keeps_nulls = image.cluster_version >= KAFKA_NULLS
             return batch
         _, raw = open_record_set(header, batch.records)
-        converted = seal_batch(header, raw, types_pb2.CODEC_LZ4)
-        return OwnBatch(converted.header, converted.records)
+        return seal_own_batch(header, raw, types_pb2.CODEC_LZ4)
 
     def _begin(self, request: _Request, batch: _Batch, records: _Records) -> bool:
         """Hand the records to the partition's leader, and return True, unless that takes a Produce call."""

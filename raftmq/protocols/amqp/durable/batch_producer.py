@@ -1,0 +1,112 @@
+"""Appends the batches of a durable queue to its topic, as an idempotent producer.
+
+A batch with an unknown outcome is retried without a time limit under the same producer id and sequence number. A leader
+change therefore neither loses nor duplicates a message, and publishers see only a late confirm.
+
+Several batches can be in flight together. They have consecutive sequence numbers, so the partition stores one only if
+it has stored all before it. From the first that fails, they are retried one at a time with the same content, and the
+partition recognizes those that it already has.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+from functools import partial
+from itertools import count
+
+from raftmq.common import rpc_methods
+from raftmq.common.gathering import gather_results
+from raftmq.core.metadata.image import TopicRecord
+from raftmq.core.records.batch import OwnBatch, check_batch
+from raftmq.errors import Outcome, OutOfOrderSequence, QueueFull, RaftmqError, UnknownProducer
+from raftmq.node.broker.dispatch.checked_append import ANY_SIZE, CheckedAppend
+from raftmq.node.partition.leader.append import Acks
+from raftmq.node.replica.local_replicas import complete_future
+from raftmq.protocols import privileged_calls
+from raftmq.protocols.amqp.shared_state import AmqpContext
+from raftmq.protocols.client_context import CALL_MS
+from raftmq.v1 import broker_pb2
+
+
+class BatchProducer:
+    """The producer of one topic on one node. Only one of its methods may run at a time.
+
+    `topic` returns the topic's metadata or raises UnknownTopic, and `pause` waits before the given attempt is repeated.
+    """
+
+    def __init__(
+        self,
+        context: AmqpContext,
+        topic: Callable[[], TopicRecord],
+        pause: Callable[[RaftmqError, int], Awaitable[None]],
+    ) -> None:
+        self._context = context
+        self._topic = topic
+        self._pause = pause
+        self._broker = context.elevated(privileged_calls.AMQP_DURABLE_QUEUE)
+        self._producer = 0
+        self._sequences: dict[int, int] = {}
+
+    async def append(self, partition: int, batch: OwnBatch) -> None:
+        """Append a batch, with retries. Raise RaftmqError if the error is permanent or the queue rejects it as full."""
+        is_in_doubt = batch.header.producer_id != 0  # `append_together` has sent it before.
+        for tries in count(1):
+            try:
+                await self._produce(partition, batch)
+                return
+            except (UnknownProducer, OutOfOrderSequence):
+                self._producer = 0  # The producer id has expired at the partition.
+            except RaftmqError as error:
+                is_in_doubt = is_in_doubt or error.outcome is not Outcome.NOT_APPLIED
+                is_refused = isinstance(error, QueueFull) and error.metadata.get("overflow") != "block"
+                if is_refused or not error.retriable:
+                    if is_in_doubt:
+                        self._producer = 0  # The sequence number may have been used.
+                    raise
+                await self._pause(error, tries)
+
+    async def append_together(self, partition: int, batches: Sequence[OwnBatch]) -> int:
+        """Try once to append `batches` without waiting in between, which takes a leader on this node. Return how many
+        of the first are stored. Pass the others to `append`, in order."""
+        in_flight: list[Awaitable[object]] = []
+        sequence = self._sequences.get(partition, 0)
+        with suppress(RaftmqError):
+            for batch in batches if self._producer else ():
+                batch.header.producer_id = self._producer
+                batch.header.first_sequence = sequence
+                if (stored := self._begin_locally(self._topic(), partition, batch)) is None:
+                    break
+                in_flight.append(stored)
+                sequence += batch.header.count
+        for position, result in enumerate(await gather_results(in_flight)):
+            if isinstance(result, RaftmqError):
+                return position
+            self._sequences[partition] = batches[position].header.first_sequence + batches[position].header.count
+        return len(in_flight)
+
+    async def _produce(self, partition: int, batch: OwnBatch) -> None:
+        topic = self._topic()
+        if not self._producer:
+            self._producer = await self._context.cluster.producer_ids.allocate(1, CALL_MS)
+            self._sequences = {}
+        header = batch.header
+        header.producer_id = self._producer
+        header.first_sequence = self._sequences.get(partition, 0)
+        await (self._begin_locally(topic, partition, batch) or self._call(topic, partition, batch))
+        self._sequences[partition] = header.first_sequence + header.count
+
+    def _begin_locally(self, topic: TopicRecord, partition: int, batch: OwnBatch) -> Awaitable[object] | None:
+        """Hand a batch to the leader if that is on this node and can take it now."""
+        if not self._context.view.replicas.leads(topic.partitions[partition].group):
+            return None
+        checked = check_batch(batch, max_batch_bytes=ANY_SIZE)
+        stored: asyncio.Future[object] = asyncio.get_running_loop().create_future()
+        append = CheckedAppend(topic.name, partition, checked, Acks.ALL, CALL_MS, topic.topic_id)
+        return stored if self._broker.begin_append(append, partial(complete_future, stored)) else None
+
+    def _call(self, topic: TopicRecord, partition: int, batch: OwnBatch) -> Awaitable[object]:
+        request = broker_pb2.ProduceRequest(topic=topic.name, topic_id=topic.topic_id, partition=partition)
+        batch.copy_to(request.batch)
+        return self._broker.call(rpc_methods.PRODUCE, request, group=topic.partitions[partition].group)
