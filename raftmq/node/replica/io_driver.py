@@ -47,7 +47,7 @@ from raftmq.node.io_interfaces import (
 )
 from raftmq.node.replica.io_rounds import ReadOrder, ReadResult, Round
 from raftmq.node.replica.manager import ReplicaManager
-from raftmq.node.scheduling.scheduler import Scheduler
+from raftmq.node.scheduling.scheduler import Flow, Scheduler, current_flow
 
 T = TypeVar("T")
 
@@ -72,6 +72,9 @@ anyway, and share the round's frames and writes. A hung disk delays heartbeats b
 BUSY_GATHER_S = 0.05
 """On a busy node, a round waits this long for the scheduler's next turns, as long as each of them adds inputs. A turn
 is short, and a round for each would spend the node's time on small frames, writes and syncs."""
+PIPELINE_GATHER_S = 0.15
+"""A round to which only one connection has added since the node became busy waits this long for that connection's other
+waiting requests, so that they share each partition's append. What peers have sent meanwhile waits with it."""
 WRITE_BYTES = 4 * 1024 * 1024
 """Rounds are combined into one write until their entries reach this size. RocksDB takes a batch with the GIL held, so
 writing the whole backlog of a disk that hung for seconds would block heartbeats for several more seconds."""
@@ -156,6 +159,8 @@ class Driver:
         """The timer of the round that is waiting for a sync to end."""
         self._has_new_inputs = False
         self._due_since_s = 0.0
+        self._senders: set[Flow] = set()
+        """The flows that have added to the next round while the node was busy."""
         self._syncing = 0
         """Number of rounds whose sync has not been reported yet."""
         self._handed = 0
@@ -241,6 +246,8 @@ class Driver:
         """Schedule the replicas' pending work for the end of this event loop iteration, or shortly after if the disk is
         syncing or the node is busy."""
         self._has_new_inputs = True
+        if self._scheduler.is_busy and (flow := current_flow()) is not None:
+            self._senders.add(flow)
         if self._round_due or self._stopped:
             return
         self._round_due = True
@@ -257,14 +264,21 @@ class Driver:
         if self._gathering is not None:
             self._gathering.cancel()
             self._gathering = None
-        if self._scheduler.is_busy and self._has_new_inputs and self._loop.time() - self._due_since_s < BUSY_GATHER_S:
+        if self._scheduler.is_busy and self._expects_inputs():
             self._has_new_inputs = False
             self._scheduler.after_turn(self._gather)
         else:
             self._run_round()
 
+    def _expects_inputs(self) -> bool:
+        waited_s = self._loop.time() - self._due_since_s
+        if len(self._senders) == 1 and next(iter(self._senders)).has_new_work:
+            return waited_s < PIPELINE_GATHER_S
+        return self._has_new_inputs and waited_s < BUSY_GATHER_S
+
     def _run_round(self) -> None:
         self._round_due = False
+        self._senders.clear()
         if self._stopped or self._replicas is None:
             return
         try:

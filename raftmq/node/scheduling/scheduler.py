@@ -75,6 +75,11 @@ class Flow:
         self.held_back_since_s: float | None = None
         """The event loop time since which flow control has left the connection's socket unread, if it does."""
 
+    @property
+    def has_new_work(self) -> bool:
+        """Whether a step of the class NEW waits for its turn."""
+        return bool(self.lanes[WorkClass.NEW].steps)
+
     def set_user(self, user: str) -> None:
         if user != self.client.user:
             self.client = Client(user, self.client.connection)

@@ -159,10 +159,10 @@ class DriverHarness:
         self.failures.append(error)
         self.failed.set()
 
-    async def take_turns(self, count, *, appending):
+    async def take_turns(self, count, *, appending, connections=2):
         """Keep the scheduler busy for `count` turns, of which the first `appending` have input for the replicas.
         Return the rounds that were made before the last turn."""
-        flow = Flow(self.scheduler, "ann", "1")
+        flows = [Flow(self.scheduler, "ann", str(number)) for number in range(connections)]
         before = self.pump.rounds
         made = asyncio.Future()
 
@@ -174,7 +174,7 @@ class DriverHarness:
                 made.set_result(self.pump.rounds - before)
 
         for number in range(count):
-            flow.defer(partial(turn, number))
+            flows[number % connections].defer(partial(turn, number))
         return await made
 
     async def put(self, *numbers: int, must_sync: bool = True, more: Sequence[WriteOp] = ()) -> None:
@@ -279,11 +279,25 @@ async def test_io_driver_polls_replicas_once_for_all_wakeups_that_arrive_during_
 )
 async def test_round_of_a_busy_node_waits_for_further_turns(monkeypatch, limit_s, appending, rounds):
     monkeypatch.setattr("raftmq.node.replica.io_driver.BUSY_GATHER_S", limit_s)
+    monkeypatch.setattr("raftmq.node.replica.io_driver.PIPELINE_GATHER_S", limit_s)
     async with running() as bench:
         await bench.pump.went.wait()
         assert await bench.take_turns(10, appending=appending) == rounds
         await bench.put(1)
         await bench.pump.until("persisted 1")
+
+
+@pytest.mark.parametrize(
+    ("limit_s", "connections", "rounds"),
+    [(3_600, 1, 0), (3_600, 2, 5), (0, 1, 9)],
+    ids=["for its waiting requests", "until another connection adds to it", "and not beyond its limit"],
+)
+async def test_round_of_a_single_connection_waits_longer(monkeypatch, limit_s, connections, rounds):
+    monkeypatch.setattr("raftmq.node.replica.io_driver.BUSY_GATHER_S", 0)
+    monkeypatch.setattr("raftmq.node.replica.io_driver.PIPELINE_GATHER_S", limit_s)
+    async with running() as bench:
+        await bench.pump.went.wait()
+        assert await bench.take_turns(10, appending=10, connections=connections) == rounds
 
 
 async def test_io_driver_keeps_polling_replicas_for_work_while_an_fsync_hangs() -> None:
@@ -486,7 +500,8 @@ async def test_failed_log_read_logs_an_error_only_if_the_entries_were_not_trimme
     method, generation, first, is_logged
 ):
     async with running() as bench:
-        bench.pump.log_start, bench.disk.read_error = 5, StorageError("no such entry")
+        bench.pump.log_start = 5
+        bench.disk.read_error = StorageError("no such entry")
         with capture_logs() as logs, pytest.raises(DataLoss):
             await getattr(bench.driver, method)(generation, first, 9, 100)
         assert [line["log_level"] for line in logs] == ["error"] * is_logged
