@@ -169,8 +169,10 @@ class LogEnd:
         return sealed
 
     def _continue_from(self, entry: LogEntry) -> None:
-        self.chain, self.offset = entry.chain, entry.next_offset
-        self._log_tick, self._wall_ms = entry.log_tick, entry.wall_ms
+        self.chain = entry.chain
+        self.offset = entry.next_offset
+        self._log_tick = entry.log_tick
+        self._wall_ms = entry.wall_ms
 
     def _seal_own(self, entry: Entry) -> LogEntry:
         """Convert an entry that this node created to its stored form, with an offset, timestamps and a running

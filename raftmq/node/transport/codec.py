@@ -111,7 +111,7 @@ def encode_frame(frame: Frame) -> list[Piece]:
     data: list[Piece] = []
     for item in frame.messages:
         if isinstance(item.message, AppendEntries):
-            data.append(Piece(encode_message(item), Lane.DATA))
+            data.append(Piece(_encode_append(item.group, item.message), Lane.DATA))
         else:
             control = control or peer_pb2.Frame()
             _encode_message(item, control.messages.add())
@@ -132,10 +132,22 @@ def encode_frame(frame: Frame) -> list[Piece]:
 def encode_message(item: GroupMessage) -> bytes:
     """Encode a frame that holds only the Raft message `item`."""
     message = item.message
-    if type(message) is AppendEntries and message.entries and message.entries[-1].size >= LARGE_ENTRY_BYTES:
-        return _encode_large_append(item.group, message)
+    if type(message) is AppendEntries:
+        return _encode_append(item.group, message)
     frame = peer_pb2.Frame()
     _encode_message(item, frame.messages.add())
+    return frame.SerializeToString()
+
+
+def _encode_append(group: GroupId, message: AppendEntries) -> bytes:
+    if message.entries and message.entries[-1].size >= LARGE_ENTRY_BYTES:
+        return _encode_large_append(group, message)
+    frame = peer_pb2.Frame()
+    wire = frame.messages.add()
+    wire.CopyFrom(_head("append_entries", message.source, message.target))
+    wire.group = group
+    wire.term = message.term
+    _fill_append_entries(message, wire.append_entries)
     return frame.SerializeToString()
 
 
@@ -199,7 +211,8 @@ def _encode_message(item: GroupMessage, to: peer_pb2.RaftMessage) -> None:
     message = item.message
     name, fill = _ENCODERS[type(message)]
     to.CopyFrom(_head(name, message.source, message.target))
-    to.group, to.term = item.group, message.term
+    to.group = item.group
+    to.term = message.term
     fill(message, getattr(to, name))
 
 

@@ -180,19 +180,17 @@ class Topic(Outbox[_Item]):
     async def _admit(self, waiting: int, size: int) -> tuple[int, int]:
         """A batch must fit the queue's length limit, because an empty queue accepts a batch of any size."""
         settings = self._settings()
-        most = BATCH_MAX
+        most = min(waiting, BATCH_MAX)
         most_bytes = self._batch_bytes() if waiting > 1 else BATCH_BYTES
         self._is_paced = settings is not None and bool(settings.max_depth_records or settings.max_depth_bytes)
-        if settings is not None and settings.depth.holds_back:
+        if settings is None or not self._is_paced:
+            return most, most_bytes * BATCHES_TOGETHER
+        if settings.depth.holds_back:
             most = min(most, settings.max_depth_records or most)
             most_bytes = min(most_bytes, settings.max_depth_bytes or most_bytes)
-        elif not self._is_paced:
-            most_bytes *= BATCHES_TOGETHER
-        if settings is not None and self._is_paced:
-            by_size = settings.max_depth_bytes and max(1, settings.max_depth_bytes * waiting // size)
-            length = min(filter(None, (settings.max_depth_records, by_size)))
-            most = min(most, await self._pacer.admit(waiting, length))
-        return min(most, waiting), most_bytes
+        by_size = settings.max_depth_bytes and max(1, settings.max_depth_bytes * waiting // size)
+        length = min(filter(None, (settings.max_depth_records, by_size)))
+        return min(most, await self._pacer.admit(waiting, length)), most_bytes
 
     def _batch_bytes(self) -> int:
         record = self._context.cluster.image.topics.get(self._name)
