@@ -16,7 +16,7 @@ unexport PYTHONDONTWRITEBYTECODE
 TYPESCRIPT_STAMP := clients/typescript/node_modules/.package-lock.json
 STATICCHECK := honnef.co/go/tools/cmd/staticcheck@v0.8.2
 
-.PHONY: help demo test test-all overload upgrade life clients slow sim mutants release-check fuzz bench soak chaos toxiproxy seaweedfs helm verify fix messages proto stubs console docs clean
+.PHONY: help demo test test-all overload upgrade life clients slow sim mutants release-check fuzz bench soak chaos toxiproxy seaweedfs helm verify fix proto stubs console docs clean
 
 help: ## List the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "make %-13s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -235,9 +235,6 @@ fix: $(STAMP) ## Format the code and apply automatic lint fixes
 	$(BIN)/ruff check --fix .
 	$(BIN)/ruff format .
 	$(BIN)/rumdl fmt .
-
-messages: $(STAMP) ## Update the snapshot of the messages that tests name, after adding or rewording one
-	@$(BIN)/python -m tests.support.messages.update
 
 proto: $(STAMP) ## Generate the Python stubs and the API's descriptor set from proto/
 	@$(BIN)/python -m grpc_tools.protoc -Iproto --plugin=protoc-gen-mypy=$(BIN)/protoc-gen-mypy \

@@ -10,7 +10,6 @@ from raftmq import config
 from raftmq.common.ids import NodeId
 from raftmq.config import Address, ClusterConfig, ConfigError
 from raftmq.config.risky_settings import pitfalls
-from tests.support.messages import message
 
 NODES = """
 cluster: test
@@ -98,7 +97,7 @@ def test_node_config_resolves_bind_advertised_and_peer_addresses() -> None:
 
 
 def test_unknown_node_id_error_lists_the_configured_nodes() -> None:
-    with pytest.raises(ConfigError, match=message("there-is-no-node-there", node_id=9, known="1, 2, 3")):
+    with pytest.raises(ConfigError, match="there is no node 9; there are 1, 2, 3"):
         config.parse(NODES).node(9)
 
 
@@ -478,12 +477,12 @@ def test_invalid_host_port_address_is_rejected(text: str) -> None:
 @pytest.mark.parametrize(
     ("text", "said"),
     [
-        ("http://a.example:9401/", message("url-write-without", meant="a.example:9401", scheme="http")),
-        ("raftmq://ann:secret@[::1]:9401", message("url-write-without", meant="[::1]:9401", scheme="raftmq")),
-        ("https://a.example", message("url-write-without", meant="HOST:PORT", scheme="https")),
-        ("fe80::1:9401", message("has-ipv6-host-without-brackets", host="fe80::1", port=9401)),
-        ("a:9401;b:9401", message("not-host-port")),
-        ("a:9401 b:9401", message("not-host-port")),
+        ("http://a.example:9401/", r"is a URL; write a\.example:9401, without http://"),
+        ("raftmq://ann:secret@[::1]:9401", r"is a URL; write \[::1\]:9401, without raftmq://"),
+        ("https://a.example", "is a URL; write HOST:PORT, without https://"),
+        ("fe80::1:9401", r"without brackets; write \[fe80::1\]:9401"),
+        ("a:9401;b:9401", "is not HOST:PORT"),
+        ("a:9401 b:9401", "is not HOST:PORT"),
     ],
 )
 def test_malformed_address_error_shows_the_correct_form(text: str, said) -> None:

@@ -32,7 +32,6 @@ from raftmq.server.main import EXIT_NOT_YET, EXIT_REFUSED, EXIT_STORAGE_FAILED, 
 from raftmq.server.observe.logs import logging_to
 from tests.integration.clusters import alone, configuration
 from tests.integration.workload import Workload, until, until_logged
-from tests.support.messages import says
 
 pytestmark = pytest.mark.integration
 
@@ -91,7 +90,7 @@ def operator_message(output: str) -> str:
 async def test_node_refuses_to_start_with_assertions_disabled(single: LocalCluster) -> None:
     status, output = await wait_for_exit(serve(single, "-O"))
     assert status == EXIT_REFUSED
-    assert says(operator_message(output), "raftmq-does-not-run-under")
+    assert "does not run under python -O" in operator_message(output)
     assert not single.config.node(ONE).data_directory.exists()
 
 
@@ -105,7 +104,7 @@ async def test_node_refuses_a_data_directory_in_use_by_another_process(single: L
     other.config_file.write_text(dump(other.config))
     status, output = await wait_for_exit(serve(other))
     assert status == EXIT_REFUSED
-    assert says(operator_message(output), "in-use-by-running-process")
+    assert "is in use by a running process" in operator_message(output)
     await single.wait_answering(ONE)
 
 
@@ -127,7 +126,7 @@ async def test_node_refuses_another_nodes_data_directory(three: LocalCluster) ->
     shutil.copytree(first, second)
     status, output = await wait_for_exit(serve(three, node=2))
     assert status == EXIT_REFUSED
-    assert says(operator_message(output), "data-directory-of-node-not", node=1, node2=2)
+    assert "data directory of node 1, not of node 2:" in operator_message(output)
 
 
 @pytest.mark.parametrize("key", ["http_port", "peer_port", "client_port"])
@@ -135,7 +134,7 @@ async def test_node_reports_a_port_in_use_in_one_line(single: LocalCluster, key:
     with socket.create_server((single.config.nodes[0].host, getattr(single.config.nodes[0], key))):
         status, output = await wait_for_exit(serve(single))
     assert status == EXIT_NOT_YET, "it may be free in a moment"
-    assert says(operator_message(output), "node-cannot-start")
+    assert "cannot start: " in operator_message(output)
     assert "address already in use" in operator_message(output).lower()
 
 
@@ -197,7 +196,7 @@ async def test_a_failed_write_ends_the_process_and_nothing_acknowledged_is_lost(
                 refused.append(error)
     status, output = await wait_for_exit(process)
     assert status == EXIT_STORAGE_FAILED
-    assert says(output, "storage-failed-this-node-stops")
+    assert "storage failed: this node stops" in output
     assert len(refused) == 1
     await single.start(ONE)
     await single.wait_ready([ONE])
@@ -278,7 +277,7 @@ async def test_sigterm_stops_a_node_that_is_waiting_for_its_peers(tmp_path: Path
     lines = [await asyncio.to_thread(process.stdout.readline)]
     while "not in a cluster yet" not in lines[-1]:
         lines.append(await asyncio.to_thread(process.stdout.readline))
-    assert says(lines[-1], "node-does-not-answer-yet", node=2)
+    assert "node 2 does not answer yet" in lines[-1]
     process.send_signal(signal.SIGTERM)
     status, output = await wait_for_exit(process)
     assert status == 0

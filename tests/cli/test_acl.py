@@ -10,7 +10,6 @@ import pytest
 from raftmq.client.access_rules import AccessRule, AccessRules
 from tests.cli.conftest import Command, against
 from tests.integration.clusters import Spare
-from tests.support.messages import says
 
 pytestmark = pytest.mark.extended
 
@@ -50,7 +49,7 @@ async def test_acl_commands_allow_deny_grant_and_revoke_rules(command: Command) 
     assert (await command("grant", "billing", "consumer", "--topic", "orders", "--group", "g")).code == OK
     assert await listed(command) == [("topic orders", ["read", "write"], []), ("group g", ["read"], [])]
     table = await command("list")
-    assert says(table.err, "cluster-yml-has-no-permissions-section")
+    assert "every client that can connect has full access" in table.err
     assert "read, write" in table.out
     checked = await command("check", "billing", "delete", "--topic", "orders", "--json")
     assert (checked.code, checked.document[0]["allowed"]) == (OK, True), "nothing is enforced here"

@@ -30,7 +30,6 @@ from raftmq.testing.statistics import Sample
 from tests.cli.repeating import Repeat
 from tests.support.cli.bench_loads import FLOORS
 from tests.support.client.cluster import Cluster, Fault
-from tests.support.messages import message
 
 pytestmark = pytest.mark.extended
 
@@ -234,11 +233,11 @@ async def test_bench_count_check_fails_on_missing_or_extra_records(stage: BenchC
 async def test_failover_restart_and_idle_benchmarks_reject_a_remote_cluster(
     stage: BenchCluster, cluster: Cluster
 ) -> None:
-    with pytest.raises(CommandError, match=message("cluster-that-starts-itself")):
+    with pytest.raises(CommandError, match="this benchmark kills nodes"):
         await failover.measure(stage, FLOORS, 1, Victim.LEADER, size=10, batch=1)
-    with pytest.raises(CommandError, match=message("cluster-that-starts-itself")):
+    with pytest.raises(CommandError, match="this benchmark kills nodes"):
         await restart.measure(stage, FLOORS, 1, size=1000, partitions=1)
-    with pytest.raises(CommandError, match=message("must-run-on-this-machine")):
+    with pytest.raises(CommandError, match="they must run on this machine"):
         await idle_partitions.measure(stage, FLOORS, 10, 1)
     assert cluster.topics == {}
 
@@ -280,9 +279,9 @@ async def test_killed_bench_worker_is_reported_with_its_exit_status() -> None:
         worker.begin()
         worker.raise_if_dead()
         os.kill(worker.pid, signal.SIGKILL)
-        with pytest.raises(CommandError, match=message("exited-with-status", exitcode="-9")):
+        with pytest.raises(CommandError, match="load generator process exited with status -9"):
             await worker.outcome()
-        with pytest.raises(CommandError, match=message("exited-with-status", exitcode="-9")):
+        with pytest.raises(CommandError, match="load generator process exited with status -9"):
             worker.raise_if_dead()
         worker.end()
 

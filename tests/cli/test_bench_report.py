@@ -16,7 +16,6 @@ from raftmq.cli.exit_codes import CommandError
 from raftmq.testing import charts
 from raftmq.testing.charts import Line, Panel
 from raftmq.testing.statistics import Percentiles
-from tests.support.messages import message, says
 
 SVG = "{http://www.w3.org/2000/svg}"
 
@@ -62,7 +61,7 @@ def test_bench_figure_without_a_baseline_has_no_ratio() -> None:
 def test_bench_table_shows_figures_ratios_and_checks() -> None:
     text = rendered(result())
     assert "1,500 records/s" in text
-    assert says(text, "of-ms", ratio="0.50", name="bare calls")
+    assert "0.50 of bare calls" in text
     assert "passed counted: 1 of 1" in text
     assert "FAILED counted" in rendered(result(passed=False))
 
@@ -106,7 +105,7 @@ def test_bench_chart_is_valid_svg_with_one_line_per_series() -> None:
 
 
 def test_empty_bench_chart_says_nothing_was_measured() -> None:
-    assert says(charts.render("x", "", ()), "nothing-was-measured")
+    assert "nothing was measured" in charts.render("x", "", ())
 
 
 @pytest.mark.parametrize(
@@ -130,7 +129,7 @@ def test_bench_table_replaces_the_text_between_the_markdown_markers() -> None:
     "text", ["", markdown.BEGIN, markdown.END, f"{markdown.END}{markdown.BEGIN}", f"{markdown.BEGIN * 2}{markdown.END}"]
 )
 def test_markdown_document_without_bench_markers_is_rejected(text: str) -> None:
-    with pytest.raises(CommandError, match=message("document-must-contain")):
+    with pytest.raises(CommandError, match=r"the document must contain .* once, followed by"):
         markdown.insert(text, "new")
 
 

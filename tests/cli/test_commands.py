@@ -21,7 +21,6 @@ from raftmq.errors import NotEnoughReplicas, OffsetOutOfRange, OverflowDropped, 
 from raftmq.v1 import cluster_pb2
 from tests.cli.conftest import Command
 from tests.support.client.cluster import Cluster, Fault
-from tests.support.messages import says
 
 pytestmark = pytest.mark.extended
 
@@ -93,7 +92,7 @@ async def test_delete_records_advances_the_log_start_offset(client_command: Comm
     assert (await client_command("topic", "delete-records", "orders", "--before", "latest", "--yes")).code == OK
     assert [partition.bounds.log_start_offset for partition in cluster.topics["orders"]] == [3, 2]
     beyond = await client_command("topic", "delete-records", "orders", "--before", "9", "--yes")
-    assert (beyond.code, says(beyond.err, "which-ends", end=3)) == (REFUSED, True)
+    assert (beyond.code, "which ends at 3" in beyond.err) == (REFUSED, True)
 
 
 async def test_topic_alter_adds_partitions_and_warns_about_key_placement(
@@ -104,12 +103,12 @@ async def test_topic_alter_adds_partitions_and_warns_about_key_placement(
     assert (checked.code, len(cluster.topics["orders"])) == (OK, 2)
     grown = await client_command("topic", "alter", "orders", "partitions=3")
     assert "topic orders: 3 partitions" in grown.out
-    assert says(grown.err, "keys-spread-over-partitions-from-then", verb="are", partitions=3, before=2)
+    assert "keys are spread over 3 partitions from then on, not 2:" in grown.err
     same = await client_command("topic", "alter", "orders", "--partitions", "3")
     assert (same.code, same.err) == (OK, "")
     for word in ("partitions=0", "partitions=many", "partitions="):
         refused = await client_command("topic", "alter", "orders", word)
-        assert says(refused.err, "must-be-positive-integer", name="partitions")
+        assert "partitions must be a positive integer" in refused.err
     made = await client_command("topic", "create", "more", "partitions=4")
     assert (made.code, len(cluster.topics["more"])) == (OK, 4)
 
@@ -376,7 +375,7 @@ async def test_produce_command_exits_0_and_reports_the_records_that_a_full_parti
     cluster.script("Produce", Fault(refuse=OverflowDropped("of 10 batches one is taken")))
     produced = await client_command("produce", "orders", stdin=b"one\n")
     assert (produced.code, produced.err.splitlines()[0]) == (OK, "0 records acknowledged")
-    assert says(produced.err, "were-dropped-partition-is-full", dropped=1)
+    assert "1 were dropped: a partition is full" in produced.err
 
 
 @pytest.mark.parametrize(
@@ -461,7 +460,7 @@ async def test_cli_rejects_a_start_reset_or_seek_offset_beyond_the_end_of_every_
         ):
             ended = await client_command(*command)
             assert (ended.code, ended.out) == (REFUSED, ""), command
-            assert says(ended.err, "which-ends", offset=digits, topic="orders", end=2)
+            assert f"there is no offset {digits} in topic orders, which ends at 2" in ended.err
             assert meant in ended.err
 
 
@@ -474,20 +473,18 @@ async def test_consuming_from_a_deleted_offset_suggests_from_earliest(
     partition.trim(2)
     gone = await client_command("consume", "orders", "--from", "0")
     assert (gone.code, gone.out) == (REFUSED, "")
-    assert says(gone.err, "records-before-are-gone-removed", start=2)
+    assert "the records before 2 are gone" in gone.err
     assert "--from earliest continues" in gone.err
     assert (await client_command("consume", "orders", "--from", "earliest")).out == "2\n"
     beyond = await client_command("consume", "orders", "--from", "1797897600000", "--follow")
-    assert (beyond.code, says(beyond.err, "which-ends", end=3)) == (REFUSED, True)
+    assert (beyond.code, "which ends at 3" in beyond.err) == (REFUSED, True)
 
 
 def test_out_of_range_group_offset_suggests_group_reset() -> None:
     error = OffsetOutOfRange("gone", metadata={"log_start_offset": "7", "high_watermark": "9"})
-    assert says(
-        explain_out_of_range(error, "earliest", ["orders"], "bills").hint,
-        "group-reset-topic-to-earliest",
-        group="bills",
-        topic="orders",
+    assert (
+        "'raftmq group reset bills --topic orders --to earliest'"
+        in explain_out_of_range(error, "earliest", ["orders"], "bills").hint
     )
 
 
@@ -626,7 +623,7 @@ async def test_cluster_balance_previews_and_then_moves_replicas(client_command: 
     cluster.script("GetOperation", None, Fault(first=lambda: cluster.pass_time(3)))
     made = await client_command("cluster", "balance")
     assert made.code == OK
-    assert says(made.out, "to-move", value="1 replica", verb="move")
+    assert "1 replica to move," in made.out
     assert "'raftmq cluster operations cancel 1'" in made.err
     assert made.out.endswith("operation 1: balance: done\n")
     again = await client_command("cluster", "balance")
@@ -642,7 +639,7 @@ async def test_topic_alter_previews_and_starts_a_change_of_the_replication_facto
     cluster.call(rpc_methods.CREATE_TOPIC, name="t", partitions=2, replication_factor=1)
     alter = ("topic", "alter", "t", "replication_factor=2")
     checked = await client_command(*alter, "--dry-run")
-    assert says(checked.out, "to-move", value="2 replicas", verb="add")
+    assert "2 replicas to add," in checked.out
     assert (await client_command(*alter, "retention=1d")).code == 2
     assert list(cluster.call(rpc_methods.LIST_OPERATIONS).operations) == []
     begun = (await client_command(*alter, "--no-wait", "--json")).document
@@ -668,8 +665,8 @@ async def test_cluster_upgrade_raises_the_version_only_after_confirmation(
     version.hold.away_node_ids.append(2)
     asked = await client_command("cluster", "upgrade", stdin=b"n\n")
     assert "all nodes support 6, which adds:\n  6: queues that expire or drop large" in asked.out
-    assert says(asked.out, "this-cannot-be-undone")
-    assert says(asked.err, "down-if-was-rolled", away="node 2")
+    assert "Raise the cluster version?" in asked.out
+    assert "node 2 is down: if it was rolled back" in asked.err
     assert (asked.code, cluster.count("RaiseClusterVersion")) == (FAILED, 0)
     ended = await client_command("cluster", "upgrade", "--yes")
     (raised,) = cluster.requests(rpc_methods.RAISE_CLUSTER_VERSION)
@@ -678,4 +675,4 @@ async def test_cluster_upgrade_raises_the_version_only_after_confirmation(
     version.CopyFrom(cluster_pb2.ClusterVersion(version=6, newest=7))
     version.behind_node_ids.append(2)
     early = await client_command("cluster", "upgrade", "--yes")
-    assert (early.code, says(early.out, "version-requires-to-be-upgraded", newest=7, behind="node 2")) == (FAILED, True)
+    assert (early.code, "version 7 requires node 2 to be upgraded" in early.out) == (FAILED, True)

@@ -12,7 +12,6 @@ from raftmq.config import parse
 from raftmq.config.template import Layout, render
 from raftmq.config.validation import Severity, check
 from tests.cli.conftest import ROOT, Command
-from tests.support.messages import says
 
 THREE = """\
 cluster: c
@@ -57,7 +56,7 @@ def test_config_check_reports_errors_with_their_line(
 @pytest.mark.parametrize("text", ["", "- 1", "7"])
 def test_config_check_reports_a_non_mapping_file_without_a_line(tmp_path: Path, text: str) -> None:
     ((line, key, said),) = found(tmp_path, text)
-    assert (line, key, says(said, "must-be-mapping")) == (None, "", True)
+    assert (line, key, "a mapping with the keys 'cluster' and 'nodes'" in said) == (None, "", True)
 
 
 def test_config_check_passes_generated_and_repository_files(tmp_path: Path) -> None:
@@ -142,4 +141,4 @@ async def test_config_check_exit_code_shows_whether_the_file_is_usable(raftmq_co
     text = "1 is already used by another node"
     assert bad.document["findings"] == [{"severity": "error", "line": 5, "key": "nodes[1].id", "text": text}]
     down = await raftmq_command("config", "check", RAFTMQ_CONFIG="away.yml")
-    assert (down.code, says(down.err, "cannot-be-used", source="away.yml")) == (2, True)
+    assert (down.code, "away.yml cannot be used:" in down.err) == (2, True)

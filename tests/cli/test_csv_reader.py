@@ -12,7 +12,6 @@ from hypothesis import strategies as st
 
 from raftmq.cli.input.csv_reader import CsvTable
 from raftmq.cli.input.line_splitter import Lines, ReadOptions, RowError
-from tests.support.messages import message
 
 pytestmark = pytest.mark.extended
 
@@ -83,7 +82,7 @@ def test_csv_delimiter_is_detected_despite_other_delimiters_in_fields(text: str,
 
 
 def test_csv_key_column_city_is_reported_missing_if_the_header_is_city_comma_state() -> None:
-    with pytest.raises(RowError, match=message("no-column-among", key="City", names="'City, State', Population")):
+    with pytest.raises(RowError, match="there is no column 'City' among 'City, State', Population"):
         table("City, State\tPopulation\nAustin, TX\t961855\n", "City")
 
 
@@ -151,21 +150,21 @@ def test_csv_exact_mode_keeps_spaces_and_an_explicit_delimiter_overrides_detecti
             "id;name\n1;2;3\n",
             None,
             2,
-            message("fields-separated-by-but-header", fields=3, best="semicolons", fields2=2),
+            "found 3 fields separated by semicolons, but the header has 2;",
         ),
-        ("Orders,,,\nid,name,city,\n", None, 1, message("only-one-column-if-this-line", title="'Orders'")),
+        ("Orders,,,\nid,name,city,\n", None, 1, "the header has only one column, 'Orders';"),
         (
             "id;amount,unit\n1;2,3\n4;5,6\n",
             None,
             1,
             "could be commas or semicolons: choose one with --del",
         ),
-        ("id;name\n1;2\n", "k", 1, message("no-column-among", key="k", names="id, name")),
-        ("Id,iD\n1,2\n", "id", 1, message("no-column-among", key="id", names="Id, iD")),
-        ("id,name,,\n1,x,,\n2,x,y,\n", "id", 3, message("but-header", value="4 fields", count=2)),
-        ("id,,,name\n1,2,3,4\n", "id", 1, message("more-than-one-column-without-name")),
+        ("id;name\n1;2\n", "k", 1, "there is no column 'k' among id, name"),
+        ("Id,iD\n1,2\n", "id", 1, "there is no column 'id' among Id, iD"),
+        ("id,name,,\n1,x,,\n2,x,y,\n", "id", 3, "the row has 4 fields, but the header has 2"),
+        ("id,,,name\n1,2,3,4\n", "id", 1, "more than one column without a name"),
         ('sep=;\nid;name\n\n"1"x;2\n', "id", 4, "expected after"),
-        ("id,name\n1,x\ry\n", "id", 2, message("found-cr-outside-quotes")),
+        ("id,name\n1,x\ry\n", "id", 2, "found a CR outside quotes"),
     ],
 )
 def test_ambiguous_or_invalid_csv_is_rejected_with_its_line(text: str, key: str | None, line: int, said) -> None:
@@ -246,7 +245,7 @@ def test_quotes_in_a_tab_separated_spreadsheet_export_enclose_fields() -> None:
 
 def test_inconsistent_tsv_quoting_needs_the_quoting_option() -> None:
     text = 'id\ttitle\n1\t"Up"\n2\t"Up" and away\n'
-    with pytest.raises(RowError, match=message("in-line-choose-with-quoting-none", unquoted_at=2)) as error:
+    with pytest.raises(RowError, match="quotes enclose a field in line 2;") as error:
         table(text)
     assert error.value.line == 3
     reader = CsvTable(quoting="none")

@@ -12,7 +12,6 @@ import pytest
 
 from raftmq.cli.commands.demo import dataset
 from raftmq.cli.commands.demo.dataset import Dataset, DatasetError, Record
-from tests.support.messages import message
 
 CSV = "tail,place\nN1,Zürich\n,Paris\nNA,Rom\n"
 
@@ -121,9 +120,9 @@ def test_demo_reads_a_utf16_semicolon_csv_like_a_plain_one(tmp_path: Path) -> No
 
 
 def test_demo_rejects_a_missing_file_or_unknown_extension(tmp_path: Path) -> None:
-    with pytest.raises(DatasetError, match=message("not-file")):
+    with pytest.raises(DatasetError, match="is not a file; --input takes"):
         dataset.from_file(tmp_path / "a.csv", None)
-    with pytest.raises(DatasetError, match=message("name-must-end-with-one")):
+    with pytest.raises(DatasetError, match="its name must end with one of"):
         dataset.from_file(write(tmp_path / "a.parquet", ""), None)
 
 
@@ -140,5 +139,5 @@ async def test_failed_demo_dataset_download_suggests_the_input_option(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(sys, "executable", "/bin/false")
-    with pytest.raises(DatasetError, match=message("cannot-be-installed-from-pypi-input")):
+    with pytest.raises(DatasetError, match="cannot be installed from PyPI"):
         await dataset.flights(tmp_path)

@@ -9,7 +9,6 @@ import pytest
 from raftmq.cli.commands.demo import delivery_verification
 from raftmq.cli.commands.demo.delivery_verification import ReadRecord, SentRecord
 from raftmq.testing.history.history import Replica
-from tests.support.messages import says
 
 SENT = [
     SentRecord(0, b"N1", b"d0", 0, 0),
@@ -50,18 +49,18 @@ def test_demo_delivery_verification_fails_if_an_input_row_was_never_acknowledged
 
 
 def test_demo_detects_a_lost_record() -> None:
-    assert says(failed(read=READ[1:])["nothing lost"], "was-acknowledged", value="row 0")
+    assert "row 0 was acknowledged at" in failed(read=READ[1:])["nothing lost"]
 
 
 @pytest.mark.parametrize(
     "changed", [ReadRecord(0, 0, 0, b"N1", b"xx"), ReadRecord(0, 0, 0, b"N9", b"d0"), ReadRecord(0, 0, 0, None, b"d0")]
 )
 def test_demo_detects_a_changed_key_or_value(changed: ReadRecord) -> None:
-    assert says(failed(read=[changed, *READ[1:]])["nothing lost"], "was-acknowledged", value="row 0")
+    assert "row 0 was acknowledged at" in failed(read=[changed, *READ[1:]])["nothing lost"]
 
 
 def test_demo_detects_a_duplicate_row() -> None:
-    assert says(failed(read=[*READ, READ[0]._replace(offset=2)])["nothing twice"], "stored-twice", value="row 0")
+    assert "row 0 is stored twice:" in failed(read=[*READ, READ[0]._replace(offset=2)])["nothing twice"]
 
 
 def test_demo_detects_a_duplicate_offset() -> None:

@@ -11,7 +11,6 @@ from raftmq import config
 from raftmq.cli.commands.demo import command
 from raftmq.cli.exit_codes import CommandError
 from raftmq.config import ClusterConfig
-from tests.support.messages import message
 
 
 def pattern(nodes: int) -> ClusterConfig:
@@ -62,6 +61,6 @@ def test_demo_clears_the_directory_of_an_earlier_demo(tmp_path: Path) -> None:
 
 def test_demo_refuses_to_clear_a_directory_with_other_files(tmp_path: Path) -> None:
     (tmp_path / "thesis.txt").write_text("years")
-    with pytest.raises(CommandError, match=message("was-not-touched")):
+    with pytest.raises(CommandError, match="is not from an earlier demo"):
         command.clear(tmp_path)
     assert (tmp_path / "thesis.txt").read_text() == "years"

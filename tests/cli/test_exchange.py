@@ -10,7 +10,6 @@ import raftmq
 from raftmq.errors import MessageTooLarge
 from tests.cli.conftest import Command
 from tests.support.client.cluster import Cluster
-from tests.support.messages import says
 
 pytestmark = pytest.mark.extended
 
@@ -77,7 +76,7 @@ async def test_repeated_publish_with_the_same_message_id_appends_nothing(
     for _ in range(2):
         ended = await client_command("publish", "all", "--message-id", "today", stdin=lines)
         assert ended.code == OK
-        assert says(ended.err, "acknowledged-by-topic", records="1,200 records", topic="t")
+        assert "1,200 records acknowledged by topic t" in ended.err
     assert cluster.topics["t"][0].values() == lines.split()
     assert [batch.header.message_id for batch in cluster.topics["t"][0].batches] == ["today/1", "today/2", "today/3"]
 
@@ -122,7 +121,7 @@ async def test_publish_reports_which_topics_accepted_and_which_rejected(
 async def test_unroutable_publish_is_reported_and_fails_if_mandatory(client_command: Command) -> None:
     await client_command("exchange", "declare", "all", "--kind", "fanout")
     ended = await client_command("publish", "all", stdin=b"x\ny\n")
-    assert (ended.code, says(ended.err, "reached-no-topic", value="2 records")) == (OK, True)
+    assert (ended.code, "2 records reached no topic" in ended.err) == (OK, True)
     refused = await client_command("publish", "all", "--mandatory", stdin=b"x\n")
     assert refused.code == REFUSED
     assert "'raftmq exchange trace" in refused.err
@@ -132,12 +131,12 @@ async def test_unroutable_publish_is_reported_and_fails_if_mandatory(client_comm
 
 async def test_invalid_exchange_arguments_are_reported(client_command: Command) -> None:
     header = await client_command("exchange", "bind", "x", "-t", "t", "-H", "novalue")
-    assert (header.code, says(header.err, "not-in-form-name-value")) == (USAGE, True)
+    assert (header.code, "is not in the form NAME=VALUE" in header.err) == (USAGE, True)
     assert (await client_command("exchange", "declare", "x")).code == USAGE
     both = await client_command("exchange", "bind", "x", "-t", "t", "--to-exchange", "y")
-    assert says(both.err, "either-topic-or-exchange")
+    assert "a topic or an exchange as the destination" in both.err
     empty = await client_command("exchange", "list")
-    assert says(empty.err, "no-exchanges-yet")
+    assert "no exchanges yet" in empty.err
 
 
 async def test_request_command_prints_the_reply(client_command: Command, cluster: Cluster) -> None:
@@ -161,4 +160,4 @@ async def test_request_command_times_out_without_a_reply(client_command: Command
         cluster.create(topic, 1)
     told = await client_command("request", "quotes", "a pear", "--reply-to", "replies", "--timeout-ms", "50")
     assert told.code == 3
-    assert says(told.err, "no-reply-in-topic", reply_to="replies")
+    assert "no reply in topic replies within" in told.err

@@ -14,7 +14,6 @@ import pytest
 from raftmq import config
 from raftmq.config.template import KAFKA_PORTS_FROM, Layout, render
 from tests.cli.conftest import ENVIRONMENT, ROOT, Command
-from tests.support.messages import says
 
 pytestmark = pytest.mark.extended
 
@@ -37,7 +36,7 @@ async def test_init_writes_cluster_yml_and_overwrites_only_with_force(raftmq_com
     assert [node.data for node in written.nodes] == [tmp_path / "here/n1", tmp_path / "here/n2"]
 
     again = await raftmq_command("init")
-    assert (again.code, says(again.err, "already-exists-and-was-not"), "--force" in again.err) == (2, True, True)
+    assert (again.code, "already exists and was not changed" in again.err, "--force" in again.err) == (2, True, True)
     assert config.load(tmp_path / "cluster.yml") == written
     assert (await raftmq_command("init", "--force")).code == 0
     assert len(config.load(tmp_path / "cluster.yml").nodes) == 3
@@ -52,8 +51,8 @@ async def test_init_creates_one_node_per_listed_host(raftmq_command: Command, tm
         ("broker-2", 9401, "/var/lib/raftmq"),
         ("192.0.2.1", 9402, "/var/lib/raftmq/n3"),
     ]
-    assert says(made.err, "raftmq-serve-node", host="broker-2", id=2, option=" --config 'new place/cluster.yml'")
-    assert says(made.err, "nothing-is-encrypted")
+    assert "  broker-2: raftmq serve --node 2 --config 'new place/cluster.yml'" in made.err
+    assert "Nothing is encrypted" in made.err
 
 
 @pytest.mark.parametrize("distance", [0, KAFKA_PORTS_FROM])
@@ -61,7 +60,7 @@ async def test_init_warns_about_a_port_in_use(raftmq_command: Command, distance:
     with socket.create_server(("127.0.0.1", 0)) as other:
         port = other.getsockname()[1]
         made = await raftmq_command("init", "--nodes", "1", "--first-port", str(port - distance))
-    assert (made.code, says(made.err, "already-in-use", taken=f"127.0.0.1:{port}")) == (0, True), made.err
+    assert (made.code, f"127.0.0.1:{port} is already in use: stop the process" in made.err) == (0, True), made.err
 
 
 @pytest.mark.parametrize(
@@ -104,7 +103,7 @@ async def test_commands_without_a_cluster_yml_fail_and_suggest_raftmq_init_or_th
         ended = await raftmq_command(*arguments)
         assert (ended.code, "raftmq init" in ended.err) == (code, True), ended.err
     topics = await raftmq_command("topic", "list")
-    assert (topics.code, says(topics.err, "bootstrap-host-port")) == (2, True)
+    assert (topics.code, "connect with --bootstrap HOST:PORT instead" in topics.err) == (2, True)
     assert os.listdir(tmp_path) == []
 
 

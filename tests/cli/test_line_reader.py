@@ -14,7 +14,6 @@ import pytest
 from raftmq.cli.exit_codes import CommandError
 from raftmq.cli.input.line_reader import CHUNK_BYTES, chunks, read_lines
 from raftmq.cli.input.line_splitter import ReadOptions
-from tests.support.messages import message
 
 pytestmark = pytest.mark.extended
 
@@ -33,7 +32,7 @@ async def test_gzip_input_is_decompressed_unless_it_is_read_as_raw_bytes(tmp_pat
     for kept in (await lines(tmp_path / "b"), await lines(tmp_path / "a.gz", ReadOptions(exact=True))):
         assert b"\n".join(kept) == packed.removesuffix(b"\n")
     (tmp_path / "a.gz").write_bytes(packed[:-4])
-    with pytest.raises(CommandError, match=message("cannot-be-read", file="a.gz", value="Compressed file ended")):
+    with pytest.raises(CommandError, match=r"a\.gz cannot be read: Compressed file ended"):
         await lines(tmp_path / "a.gz")
 
 

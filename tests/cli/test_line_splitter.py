@@ -10,7 +10,6 @@ from hypothesis import strategies as st
 
 from raftmq.cli.input import line_splitter
 from raftmq.cli.input.line_splitter import LINE_BYTES_MAX, Lines, ReadOptions, RowError, check_utf8, encoding_of
-from tests.support.messages import message
 
 PLAIN = ReadOptions()
 TEXT = ReadOptions(is_text=True)
@@ -113,13 +112,13 @@ def test_undecodable_line_is_reported_after_the_valid_lines_before_it() -> None:
     reader = Lines(ReadOptions("utf-8"), lambda _: None)
     chunks = reader.feed(b"one\ntwo\n\xff\n")
     assert next(chunks) == [b"one", b"two"]
-    with pytest.raises(RowError, match=message("not-valid-set-encoding", upper="UTF-8")) as fault:
+    with pytest.raises(RowError, match=r"not valid UTF-8: .*; set the encoding") as fault:
         next(chunks)
     assert fault.value.line == 3
 
 
 def test_error_for_invalid_utf8_input_gives_the_line_number_and_the_text_decoded_as_cp1252() -> None:
-    with pytest.raises(RowError, match=message("not-valid-utf-8", shown="'Köln'")) as fault:
+    with pytest.raises(RowError, match="it reads 'Köln'; other encodings") as fault:
         check_utf8([b"a", "Köln".encode("cp1252")], 10)
     assert fault.value.line == 12
 
@@ -133,7 +132,7 @@ def test_input_line_over_the_size_limit_is_rejected() -> None:
     reader = Lines(PLAIN, lambda _: None)
     for _ in range(LINE_BYTES_MAX // 2**20):
         assert list(reader.feed(bytes(2**20))) == []
-    with pytest.raises(RowError, match=message("more-than-bytes", line_bytes_max="8,388,608")):
+    with pytest.raises(RowError, match="the line has more than 8,388,608 bytes"):
         list(reader.feed(b"x"))
 
 

@@ -18,7 +18,6 @@ from raftmq.common.ids import NodeId
 from raftmq.config import Address, ClusterConfig, NodeEntry, Timeouts
 from raftmq.testing.chaos.faults.processes import stopped
 from raftmq.testing.cluster_launcher import free_ports
-from tests.support.messages import message
 
 pytestmark = pytest.mark.extended
 
@@ -99,7 +98,7 @@ async def test_killed_local_node_can_be_restarted(cluster: LocalCluster) -> None
 async def test_running_local_node_is_not_started_twice(cluster: LocalCluster) -> None:
     await cluster.start(N1)
     await cluster.wait_answering(N1)
-    with pytest.raises(SupervisorError, match=message("node-is-already-running-pid", node=1, pid=cluster.pid(N1))):
+    with pytest.raises(SupervisorError, match=rf"node 1 is already running \(pid {cluster.pid(N1)}\)"):
         await second_supervisor(cluster).start(N1)
 
 
@@ -235,7 +234,7 @@ async def test_exited_node_is_reported_while_another_is_not_ready(cluster: Local
     cluster.config_file.with_name("n1.shut").touch()
     cluster.config_file.with_name("n2.broken").touch()
     await cluster.start_all()
-    with pytest.raises(SupervisorError, match=message("node-exited-log", node=2, status=" with status 1")):
+    with pytest.raises(SupervisorError, match="node 2 exited with status 1; its log is"):
         await cluster.wait_ready(cluster.nodes)
 
 
@@ -267,7 +266,7 @@ async def test_readiness_probe_closes_its_connection_to_a_silent_http_port(
     monkeypatch.setattr(local_cluster, "WHY_AFTER_SECONDS", 0)
     address = cluster.config.node(N1).http_bind
     with socket.create_server((address.host, address.port)) as silent:
-        with pytest.raises(SupervisorError, match=message("node-exited-log", node=1)):
+        with pytest.raises(SupervisorError, match=r"node 1 exited.*; its log is"):
             await cluster.wait_answering(N1)
         asked, _ = silent.accept()
         with asked:
@@ -280,12 +279,12 @@ async def test_a_cluster_without_a_controller_is_not_ready(cluster: LocalCluster
     cluster.config_file.with_name("n1.alone").touch()
     await cluster.start(N1)
     await cluster.wait_answering(N1)
-    with pytest.raises(SupervisorError, match=message("cluster-has-not-settled")):
+    with pytest.raises(SupervisorError, match="the cluster has not settled"):
         await cluster.wait_ready(timeout=0.0)
 
 
 async def test_stopped_node_cannot_be_paused_and_stopping_it_succeeds(cluster: LocalCluster) -> None:
-    with pytest.raises(SupervisorError, match=message("node-is-not-running", node=3)):
+    with pytest.raises(SupervisorError, match="node 3 is not running"):
         cluster.pause(N3)
     await cluster.kill(N3)
     assert await cluster.stop(N3)

@@ -13,7 +13,6 @@ from typer.testing import CliRunner
 from raftmq.cli.main import SECTIONS, build, command_line_for
 from raftmq.cli.option_aliases import OLD_OPTIONS
 from raftmq.version import __version__
-from tests.support.messages import message
 
 
 def walk(command: Any, path: str = "") -> Iterator[tuple[str, Any]]:
@@ -80,11 +79,11 @@ def test_option_values_that_look_like_old_option_names_are_not_rewritten(command
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
-        ("--wait 5", message("not-duration-with-unit")),
-        ("--wait -1s", message("not-duration-with-unit")),
-        ("--wait 0.5ms", message("multiple-of-1", unit="ms")),
-        ("--lease 0", message("must-be-at-least")),
-        ("--lease 999d", message("must-be-at-most")),
+        ("--wait 5", "is not a duration with a unit"),
+        ("--wait -1s", "is not a duration with a unit"),
+        ("--wait 0.5ms", "must be a multiple of 1ms"),
+        ("--lease 0", "must be at least"),
+        ("--lease 999d", "must be at most"),
     ],
 )
 def test_an_invalid_duration_is_rejected(commands: dict[str, Any], arguments: str, message) -> None:

@@ -20,7 +20,6 @@ from tests.cli.conftest import Command, CommandResult, against
 from tests.integration.clusters import Spare
 from tests.integration.workload import until
 from tests.support.integration.observe import CLOCK
-from tests.support.messages import says
 
 pytestmark = pytest.mark.extended
 
@@ -77,7 +76,7 @@ async def test_a_queue_is_created_paused_and_resumed(command: Command) -> None:
     assert (await command("queue", "pause", "mails", "send")).code == OK
     assert "paused" in (await command("queue", "describe", "mails", "send")).out
     partly = await command("queue", "resume", "mails", "send", "--partition", "0")
-    assert (partly.code, says(partly.err, "still-paused")) == (FAILED, True)
+    assert (partly.code, "cannot be resumed on its own" in partly.err) == (FAILED, True)
     assert (await command("queue", "resume", "mails", "send")).code == OK
     settings = (await command("queue", "create", "mails", "send", "--exist-ok", "--json")).document["settings"]
     assert (settings["paused"], settings["attempts_max"]) == (False, 2)
@@ -127,9 +126,9 @@ async def test_cli_queue_commands_create_alter_list_receive_from_and_delete_a_qu
     redriven = await command("queue", "redrive", "jobs", "mail", "-p", "0", "--offset", "1", "--json")
     assert redriven.document == [{"partition": 0, "matched": 1, "redriven": 1, "looping": 0, "remaining": 0}]
     late = await command("queue", "cancel", "jobs", "0", "2")
-    assert (late.code, says(late.err, "too-late-to-cancel-delivery", too_late="mail")) == (FAILED, True)
+    assert (late.code, "too late to cancel the delivery for these queue groups: mail" in late.err) == (FAILED, True)
     resumed = await command("queue", "resume", "jobs", "mail")
-    assert (resumed.code, says(resumed.out, "breaker-is-closed")) == (OK, True)
+    assert (resumed.code, "is not paused, and its circuit breaker is closed in" in resumed.out) == (OK, True)
     piped = await command("queue", "pipe", "jobs", "shout", "--max", "5", "--wait-ms", TIMEOUT_MS, "--", "tr", "1", "x")
     assert (piped.code, piped.err) == (OK, "5 messages done\n")
     failing = ("queue", "pipe", "jobs", "other", "--max", "1", "--wait-ms", TIMEOUT_MS, "--", "false")
@@ -144,7 +143,10 @@ async def test_cli_queue_commands_create_alter_list_receive_from_and_delete_a_qu
     assert [(one["breaker_opened"], one["breaker_trying"]) for one in document] == [(1, False), (0, False)]
     assert [one["breaker_open_until_ms"] is None for one in document] == [False, True]
     elsewhere = await command("queue", "resume", "jobs", "other", "-p", "1")
-    assert (elsewhere.code, says(elsewhere.out, "breaker-is-closed", where="partition 1")) == (OK, True)
+    assert (elsewhere.code, "is not paused, and its circuit breaker is closed in partition 1" in elsewhere.out) == (
+        OK,
+        True,
+    )
     assert cells(await command("queue", "describe", "jobs", "other"))[2][8] == "open"
     assert (await command("queue", "resume", "jobs", "other", "-p", "0")).code == OK
     repaired = await command("queue", "describe", "jobs", "other")
@@ -152,7 +154,7 @@ async def test_cli_queue_commands_create_alter_list_receive_from_and_delete_a_qu
     consumed = await command("consume", "jobs", "--from", "earliest", "--max", "10")
     assert sorted(consumed.out.split()) == sorted("01234" + "0x234")
     unknown = await command("queue", "processed", "jobs", "shout", "job-1")
-    assert (unknown.code, says(unknown.err, "not-recorded-as-processed", missing="job-1")) == (FAILED, True)
+    assert (unknown.code, "not recorded as processed: job-1" in unknown.err) == (FAILED, True)
     sought = await command("queue", "seek", "jobs", "mail", "4", "--yes")
     assert (sought.code, cells(sought)[1]) == (OK, ["0", "4"])
     recreated = await command("queue", "seek", "jobs", "mail", "earliest", "--yes")
@@ -194,7 +196,7 @@ async def test_queue_commands_extend_ack_release_and_retry_leased_messages_by_to
     assert (
         late.code,
         late.err.count("LEASE_EXPIRED"),
-        says(late.err, "failed-for-of-messages", refused=2, tokens=2),
+        "the request failed for 2 of 2 messages" in late.err,
     ) == (
         FAILED,
         2,
@@ -233,7 +235,7 @@ async def test_queue_commands_skip_a_message_with_an_already_processed_deduplica
     )  # fmt: skip
     tokens = [line.split()[0] for line in held.out.splitlines()]
     few = await command("queue", "ack", "jobs", "mail", *tokens, "--processed-key", "7")
-    assert (few.code, says(few.err, "give-one-key-per-token")) == (USAGE, True)
+    assert (few.code, "give one key per token" in few.err) == (USAGE, True)
     keys = ("--processed-key", "7") * 2
     acked = await command("queue", "ack", "jobs", "mail", *tokens, *keys)
     assert (acked.code, acked.err) == (OK, "already processed as duplicates: 7\n")
@@ -250,7 +252,7 @@ async def test_produce_options_set_priority_delay_and_expiry(command: Command) -
     scheduled = await command(*send, "--deliver-at", "2h", stdin=b"later\n")
     assert scheduled.err == "1 record acknowledged: 1 in partition 1 at offset 3\n"
     nobody = await command("queue", "cancel", "jobs", "1", "3")
-    assert (nobody.code, says(nobody.err, "has-no-queue-group", name="jobs")) == (FAILED, True)
+    assert (nobody.code, "topic jobs has no queue group: nothing was cancelled" in nobody.err) == (FAILED, True)
     once = await command(*send, "--deliver-at", "2h", "--message-id", "once", "--json", stdin=b"one\ntwo\n")
     assert once.document["offsets"] == {"1": [4, 5]}
     run = {"topic": "jobs", "partition": 1, "first_offset": 4, "last_offset": 5}
@@ -270,7 +272,7 @@ async def test_produce_options_set_priority_delay_and_expiry(command: Command) -
     assert (none.out, "2 are delayed" in none.err) == ("", True)
     assert (await command("queue", "set", "jobs", "mail", "paused=true")).code == OK
     paused = await command("queue", "receive", "jobs", "mail", "--wait-ms", "0")
-    assert (paused.out, says(paused.err, "group-is-paused")) == ("", True)
+    assert (paused.out, "the group is paused; resume it" in paused.err) == ("", True)
 
 
 @pytest.mark.integration
@@ -289,7 +291,7 @@ async def test_queue_over_its_depth_limit_drops_the_oldest_and_reports_the_count
     taken = await command("queue", "receive", "jobs", "other", "--max", "5", "--wait-ms", TIMEOUT_MS)
     assert taken.out.split() == ["0", "1", "2", "3", "4"]
     refused = await command("queue", "set", "jobs", "mail", "overflow=sample", "sample_one_in=1")
-    assert (refused.code, says(refused.err, "must-be", name="sample_one_in", value=1, allowed="2 to")) == (
+    assert (refused.code, "sample_one_in is 1, but must be 2 to" in refused.err) == (
         REFUSED,
         True,
     )
@@ -312,7 +314,7 @@ async def test_group_commands_reset_commit_describe_and_delete_offsets(command: 
     assert (await command("group", "reset", "readers", "-t", "jobs", "--to", "1", "-p", "0", *note)).code == OK
     assert cells(await command("group", "list"))[1:] == [["readers", "0"]]
     described = await command("group", "describe", "readers")
-    assert says(described.out, "no-members")
+    assert "no members" in described.out
     first = next(row for row in cells(described) if row[0] == "jobs/0")
     assert (first[1:4], first[-2:]) == (["1", "5", "4"], ["by", "ann"])
     unread = await command("consume", "jobs", "-p", "0", "--from", "1", "--max", "1", "--format", "json")
@@ -331,15 +333,15 @@ async def test_group_commands_reset_commit_describe_and_delete_offsets(command: 
     assert (committed.code, committed.err) == (OK, "group readers resumes at jobs/0=3, jobs/1=0\n")
     assert [row[-3:] for row in cells(await command("group", "describe", "readers"))[-2:]] == [text.split()] * 2
     beyond = await command("group", "commit", "readers", "jobs/0=99999")
-    assert (beyond.code, says(beyond.err, "ends-at-offset-so-offset", topic="jobs", partition=0)) == (4, True)
+    assert (beyond.code, "jobs/0 ends at offset" in beyond.err) == (4, True)
     back = await command("group", "commit", "readers", "jobs/0=1")
-    assert (back.code, says(back.err, "reset-offsets-to-move-to-earlier")) == (REFUSED, True)
+    assert (back.code, "is already committed: reset the offsets" in back.err) == (REFUSED, True)
     assert (await command("group", "delete", "readers", "--topic", "jobs", "-p", "1", "--yes")).code == OK
     left = (await command("group", "describe", "readers", "--json")).document["partitions"]
     assert [one["partition"] for one in left] == [0]
 
     unasked = await command("group", "delete", "readers")
-    assert (unasked.code, says(unasked.err, "asks-for-confirmation-but-standard-input")) == (2, True)
+    assert (unasked.code, "nothing was done: this command asks for confirmation" in unasked.err) == (2, True)
     forgotten = await command("group", "delete", "readers", "--yes")
     assert (forgotten.code, forgotten.err) == (OK, "deleted group readers\n")
     gone = await command("group", "describe", "readers")
@@ -361,7 +363,7 @@ async def test_consume_commits_printed_records_and_leaves_its_group_on_sigterm(
     assert member.stdout is not None
     assert await member.stdout.readline() == b"4\n"
     described = await command("group", "describe", "readers")
-    assert says(described.out, "epoch-assignor-coordinated-by-node", assignor="rack_aware")
+    assert "assignor rack_aware, coordinated by node" in described.out
     member.terminate()
     await member.wait()
     left = await command("group", "describe", "readers", "--json")

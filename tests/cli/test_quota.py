@@ -8,7 +8,6 @@ from raftmq.common import rpc_methods
 from raftmq.v1.admin_pb2 import Quota
 from tests.cli.conftest import Command
 from tests.support.client.cluster import Cluster
-from tests.support.messages import says
 
 pytestmark = pytest.mark.extended
 
@@ -59,10 +58,10 @@ async def test_quota_set_rejects_invalid_arguments(client_command: Command, clus
     assert (nothing.code, "--requests" in nothing.err, quotas(cluster)) == (USAGE, True, {}), "it would change nothing"
     unset = await client_command("quota", "set", "", "--requests", "1")
     assert (unset.code, quotas(cluster)) == (USAGE, {}), "an unset variable"
-    assert says(unwrapped(unset.err), "must-not-be-empty")
+    assert "omit it to set the default quota" in unwrapped(unset.err)
     told = await client_command("quota", "set", "--help")
     assert (
         told.code,
         "[CLIENT]" in told.out,
-        says(unwrapped(told.out), "clients-without-their-own"),
+        "Omit it for the default quota" in unwrapped(told.out),
     ) == (OK, True, True)

@@ -16,7 +16,6 @@ from raftmq.cli.input import csv_reader as module
 from raftmq.cli.input.csv_reader import CsvTable
 from raftmq.cli.input.line_splitter import RowError
 from raftmq.cli.input.record_parser import Input, InputFormat
-from tests.support.messages import message
 
 pytestmark = pytest.mark.extended
 
@@ -41,9 +40,9 @@ def test_json_lines_are_sent_verbatim_with_a_field_as_key() -> None:
 @pytest.mark.parametrize(
     ("line", "said"),
     [
-        (b"{", message("invalid-json")),
-        (b"[1]", message("must-be-json-object")),
-        (b'{"a":1}', message("no-field-among", key="k", fields="a")),
+        (b"{", "invalid JSON"),
+        (b"[1]", "found an array, but each line must be a JSON object"),
+        (b'{"a":1}', "there is no field 'k' among a"),
     ],
 )
 def test_invalid_json_line_is_rejected_with_the_reason(line: bytes, said) -> None:
@@ -66,7 +65,7 @@ def test_quote_inside_an_unquoted_csv_field_is_literal() -> None:
 
 
 def test_json_key_with_a_lone_surrogate_is_rejected() -> None:
-    with pytest.raises(RowError, match=message("key-is-not-valid-unicode", text='"\\ud800"')):
+    with pytest.raises(RowError, match=r'the key "\\ud800" is not valid Unicode'):
         rows("json", b'{"k":"\\ud800"}', "k")
 
 
@@ -85,13 +84,13 @@ def test_csv_parser_reads_the_output_of_csv_writer(table: list[list[str]]) -> No
 @pytest.mark.parametrize(
     ("text", "key", "said"),
     [
-        (b"a,b\n1,2,3", "a", message("but-header", value="3 fields", count=2)),
-        (b"a,b\n1", None, message("but-header", value="1 field", count=2)),
-        (b"a,b", "k", message("no-column-among", key="k", names="a, b")),
-        (b"k\n\xff", "k", message("not-valid-utf-8")),
+        (b"a,b\n1,2,3", "a", "the row has 3 fields, but the header has 2"),
+        (b"a,b\n1", None, "the row has 1 field, but the header has 2"),
+        (b"a,b", "k", "there is no column 'k' among a, b"),
+        (b"k\n\xff", "k", r"not valid UTF-8\. With --encoding cp1252"),
         (b'k\n"x"y,z', "k", "expected after '\"'; if quotes"),
         (b'k\n1\n"x\ny\nz"2', "k", "expected after '\"', in a row that begins in line 3; if quotes"),
-        (b"id,a,a\n1,2,3", "id", message("column-more-than-once", twice="'a'")),
+        (b"id,a,a\n1,2,3", "id", "a column 'a' more than once"),
     ],
 )
 def test_invalid_csv_row_is_rejected_with_the_reason(text: bytes, key: str | None, said) -> None:

@@ -8,7 +8,6 @@ from raftmq.common import rpc_methods
 from raftmq.v1.cluster_pb2 import RecoverResponse
 from tests.cli.conftest import Command
 from tests.support.client.cluster import Cluster, Fault
-from tests.support.messages import says
 
 pytestmark = pytest.mark.extended
 
@@ -32,14 +31,14 @@ async def test_cluster_recover_prints_a_plan_and_runs_it_with_confirm(
     assert (
         "A majority of the replicas is lost for the metadata and 1 partition. Nothing has been changed" in planned.out
     )
-    assert says(planned.out, "records-before-offset", high_watermark=90)
+    assert "records before offset 90" in planned.out
     assert "10 records" in planned.out
     assert "2023-11-14 22:13:20 UTC" in planned.out
-    assert says(planned.out, "never-start-again-with-these-disks", lost="nodes 2, 3")
+    assert "Make sure that nodes 2, 3 never start again" in planned.out
     assert "To proceed, run 'raftmq cluster recover --confirm c0ffee'\n" in planned.out
     done = await client_command("cluster", "recover", "--confirm", "c0ffee")
     assert done.code == OK
-    assert says(done.out, "node-raftmq-cluster-repair-node-brings", node_id=2, first="", node_id2=2)
+    assert "node 2: 'raftmq cluster repair-node 2' brings its replicas back" in done.out
     assert "node 3: start it with an empty data directory, then 'raftmq cluster repair-node 3'" in done.out
     assert [request.plan_id for request in cluster.requests(rpc_methods.RECOVER)] == ["", "c0ffee"]
 

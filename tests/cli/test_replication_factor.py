@@ -13,7 +13,6 @@ from raftmq.common import rpc_methods
 from raftmq.core.metadata.topics import GROUPS_TOPIC
 from tests.cli.conftest import ENVIRONMENT, Command
 from tests.support.client.cluster import Cluster
-from tests.support.messages import says
 
 pytestmark = pytest.mark.extended
 
@@ -26,7 +25,7 @@ async def test_dry_run_of_a_lower_factor_shows_the_sizes_and_warns_of_a_single_c
     checked = await client_command("topic", "alter", "t", "replication_factor=1", "--dry-run", "--json")
     (move,) = checked.document["plan"]["moves"]
     assert move["bytes"] >= 50_000
-    assert says(checked.err, "with-one-replica", name="t")
+    assert "with one replica, the records of t are lost" in checked.err
 
 
 async def lower_in_a_terminal(cluster: Cluster, topic: str, answer: bytes, *options: str) -> None:

@@ -10,7 +10,6 @@ import pytest
 
 from tests.cli.conftest import ENVIRONMENT, Command, against
 from tests.integration.clusters import Spare
-from tests.support.messages import says
 
 pytestmark = pytest.mark.integration
 
@@ -42,7 +41,7 @@ async def test_published_records_reach_the_topics_bound_to_the_exchange(command:
     assert sorted(traced.document["topics"]) == ["audit", "mails"]
     created = await command("publish", "events", "-k", "orders.eu.created", stdin=b"one\ntwo\n")
     assert created.code == OK, created.err
-    assert says(created.err, "acknowledged-by-topic", records="2 records", topic="mails")
+    assert "2 records acknowledged by topic mails" in created.err
     assert (await command("publish", "events", "-k", "orders.eu.paid", stdin=b"three\n")).code == OK
     assert await read(command, "audit", 3) == ["one", "three", "two"]
     assert await read(command, "mails", 2) == ["one", "two"]
@@ -108,7 +107,7 @@ async def test_produce_to_a_full_topic_waits_until_the_limit_is_raised(command: 
         waiting.stdin.close()
         notice = (await waiting.stderr.readline()).decode()
         altered = await command("topic", "alter", "jobs", "--max-depth-records", "4", "--json")
-        assert (await waiting.wait(), says(notice, "full-waiting-for-capacity", name="jobs")) == (OK, True), notice
+        assert (await waiting.wait(), "jobs is full: waiting for capacity" in notice) == (OK, True), notice
     finally:
         if waiting.returncode is None:
             waiting.kill()

@@ -30,7 +30,6 @@ from raftmq.client.types import (
 )
 from raftmq.core.metadata.image import REPLICATION_FACTORS
 from raftmq.health.assessment import CHOSEN_REPLICAS_VERSION, count_replicas, warnings
-from tests.support.messages import says
 
 
 def node(number: int, *, fenced: bool = False, disk: str = "ample") -> ClusterNodeDescription:
@@ -91,7 +90,7 @@ def test_cluster_status_explains_an_unready_restarted_node_as_not_yet_admitted_t
     process = ServerDescription(3, "0.1.0", 6, boot_count=1, max_message_bytes=1, max_batch_bytes=1)
     assert status_formatting.unready(node(3), process) == ()
     (why,) = status_formatting.unready(node(3), replace(process, boot_count=2))
-    assert says(why, "has-not-been-admitted-to-cluster")
+    assert "has not been admitted to the cluster" in why
     assert status_formatting.unready(node(3), replace(process, boot_count=2, unready=("it says why",))) == (
         "it says why",
     )
@@ -236,10 +235,10 @@ def with_access(snapshot: Snapshot, **access: Any) -> Snapshot:
 
 
 def test_status_warns_about_an_unsecured_cluster() -> None:
-    assert says(rendered_status(with_access(surveyed(1, 2, 3), open=True)), "unsecured-anyone-who-can-reach", which="")
+    assert "unsecured: anyone who can reach" in rendered_status(with_access(surveyed(1, 2, 3), open=True))
     assert "full access" not in rendered_status(with_access(surveyed(1, 2, 3), open=False)), "it may be too old to tell"
     closed = with_access(surveyed(1, 2, 3), open=False, certificate_expires=datetime.max.replace(tzinfo=UTC))
-    assert says(rendered_status(closed), "no-permissions-anyone-with-certificate", which="")
+    assert "no permissions: anyone with a certificate" in rendered_status(closed)
     assert "full access" not in rendered_status(with_access(closed, enforces_permissions=True))
 
 

@@ -15,7 +15,6 @@ from raftmq import config
 from raftmq.config import ClusterConfig, NodeEntry, load
 from raftmq.testing.cluster_launcher import free_ports
 from tests.cli.conftest import Command
-from tests.support.messages import says
 
 pytestmark = pytest.mark.integration
 
@@ -44,7 +43,7 @@ async def test_cluster_is_started_with_up_used_and_stopped_with_down(
         assert up.out.startswith("healthy: 3 nodes")
         assert f"http://127.0.0.1:{load(cluster_file).nodes[0].http_port}" in up.err
         again = await raftmq_command("up", "--detach")
-        assert (again.code, says(again.err, "all-nodes-are-already-running")) == (0, True)
+        assert (again.code, "all nodes are already running" in again.err) == (0, True)
         assert (await raftmq_command("topic", "create", "orders")).code == 0
         assert (await raftmq_command("produce", "orders", "-p", "1", stdin=b"one\ntwo\n")).code == 0
         assert (await raftmq_command("consume", "orders")).out == "one\ntwo\n"
@@ -59,7 +58,7 @@ async def test_cluster_is_started_with_up_used_and_stopped_with_down(
     finally:
         down = await raftmq_command("down")
     assert (down.code, down.err) == (0, "stopped nodes 1, 2, 3\n")
-    assert says((await raftmq_command("down")).err, "no-nodes-started-by-raftmq-up")
+    assert "no nodes started by 'raftmq up' are running" in (await raftmq_command("down")).err
 
 
 async def test_up_command_leaves_nodes_running_if_stdout_is_closed_or_one_node_needs_repair(
@@ -84,7 +83,7 @@ async def test_up_command_leaves_nodes_running_if_stdout_is_closed_or_one_node_n
         assert (again.code, "run 'raftmq cluster repair-node 3'" in again.err) == (1, True), again.err
         assert again.out.startswith("degraded: node 3 down")
         assert (await raftmq_command("cluster", "repair-node", "3")).code == 0
-        assert says((await raftmq_command("up", "-d")).err, "all-nodes-are-already-running")
+        assert "all nodes are already running" in (await raftmq_command("up", "-d")).err
     finally:
         down = await raftmq_command("down")
     assert (down.code, down.err) == (0, "stopped nodes 1, 2, 3\n")
@@ -107,8 +106,8 @@ async def test_demo_command_leaves_no_node_running_if_its_sample_dataset_cannot_
 ) -> None:
     ended = await raftmq_command("demo", PIP_NO_INDEX="1", PIP_FIND_LINKS=str(tmp_path))
     down = await raftmq_command("down", "--config", "data/demo/cluster.yml")
-    assert (ended.code, says(ended.err, "cannot-be-installed-from-pypi-input")) == (2, True), ended.err
-    assert says(down.err, "no-nodes-started-by-raftmq-up")
+    assert (ended.code, "cannot be installed from PyPI" in ended.err) == (2, True), ended.err
+    assert "no nodes started by 'raftmq up' are running" in down.err
 
 
 CANNOT_FAIL_FOR_WANT_OF_TIME = {
@@ -149,7 +148,7 @@ async def test_demo_with_keep_leaves_a_usable_cluster_that_down_stops(
         assert ended.code == 0, ended.out + ended.err
         assert (await raftmq_command("consume", "flights", "--max", "3", *kept)).code == 0
         again = await raftmq_command("demo", "--input", "rows.jsonl")
-        assert (again.code, says(again.err, "still-running", directory="data/demo")) == (2, True)
+        assert (again.code, "an earlier demo is still running in data/demo (" in again.err) == (2, True)
     finally:
         down = await raftmq_command("down", *kept)
     assert down.code == 0

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import pty
+import re
 import signal
 import subprocess
 import sys
@@ -12,7 +13,6 @@ from pathlib import Path
 import pytest
 
 from tests.cli.conftest import ENVIRONMENT, Command
-from tests.support.messages import says
 
 pytestmark = pytest.mark.extended
 
@@ -28,10 +28,10 @@ async def test_missing_password_or_password_file_is_a_usage_error(
     raftmq_command: Command, verb: str, tmp_path: Path
 ) -> None:
     ended = await raftmq_command("user", verb, "billing", stdin=b"", COLUMNS="400")
-    assert (ended.code, says(ended.err, "no-password-given")) == (USAGE, True)
+    assert (ended.code, "no password given" in ended.err) == (USAGE, True)
     missing = str(tmp_path / "none")
     ended = await raftmq_command("user", verb, "billing", "--password-file", missing, COLUMNS="400")
-    assert (ended.code, says(ended.err, "password-file-cannot-be-read")) == (USAGE, True)
+    assert (ended.code, bool(re.search(r"the password file .* cannot be read", ended.err))) == (USAGE, True)
 
 
 @pytest.mark.parametrize("verb", ["add", "password"])

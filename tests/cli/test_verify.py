@@ -12,7 +12,6 @@ from raftmq.node.backup.restore_writer import plan_restore, restore_node
 from tests.cli.conftest import Command
 from tests.node.backup.cluster import RESTORE_ID, ClusterWithLostDisks, back_up, config, created, running
 from tests.node.storage.whole_disk import make_disk
-from tests.support.messages import says
 
 pytestmark = pytest.mark.extended
 
@@ -21,7 +20,7 @@ async def test_verify_reports_an_intact_data_directory_as_sound(raftmq_command: 
     make_disk(tmp_path / "data")
     told = await raftmq_command("verify", "data")
     assert told.code == 0, told.err
-    assert says(told.out, "sound-nothing-is-lost-or-damaged")
+    assert "sound: nothing is lost or damaged" in told.out
     assert told.out.count("whole") == 3
     document = (await raftmq_command("verify", "data", "--json")).document
     assert document["verdict"] == "sound"
@@ -34,7 +33,7 @@ async def test_verify_reports_a_damaged_sync_checkpoint(raftmq_command: Command,
     told = await raftmq_command("verify", "data")
     assert told.code == 1
     assert "error marker: the sync checkpoint is damaged" in told.out
-    assert says(told.out, "damaged-error-found", errors=1, value="")
+    assert "damaged: 1 error found" in told.out
     document = (await raftmq_command("verify", "data", "--json")).document
     assert (document["verdict"], document["findings"][0]["place"]) == ("damaged", "marker")
 
@@ -62,11 +61,15 @@ async def test_backup_verify_and_restore_commands_each_name_a_partition_absent_f
     lacks = "missing: partition 0 of clicks: it was not on the disk that was backed up"
 
     told = await raftmq_command("backup", "left", "--data", "n1")
-    assert (told.code, says(told.err, "could-not-be-read", value="1 partition"), lacks in told.err) == (1, True, True)
+    assert (told.code, "the backup is incomplete: 1 partition could not be read" in told.err, lacks in told.err) == (
+        1,
+        True,
+        True,
+    )
     told = await raftmq_command("verify", "left")
     assert (told.code, "incomplete: 1 partition" in told.out, lacks in told.out) == (1, True, True)
     (tmp_path / "cluster.yml").write_text(
         "cluster: new\nnodes:\n- {id: 1, client_port: 7401, peer_port: 7501, http_port: 7601, data: new}\n"
     )
     told = await raftmq_command("restore", "left")
-    assert (told.code, says(told.err, "restored-without-records", line=lacks)) == (0, True)
+    assert (told.code, f"{lacks}. Restored without records" in told.err) == (0, True)

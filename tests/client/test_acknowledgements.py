@@ -34,7 +34,6 @@ from raftmq.errors import (
 from raftmq.v1 import queue_pb2, types_pb2
 from tests.clock import LoopClock
 from tests.support.client.settling import Holder, ScriptedRouter
-from tests.support.messages import says
 
 REFUSED = grpc_status.to_message(LeaseExpired("somebody else may have the message"))
 
@@ -237,7 +236,7 @@ async def test_ack_with_a_non_bytes_deduplication_key_fails_without_blocking_con
     assert sorted(token for verdict in broker.asked for token in verdict.tokens) == [b"7", b"8", b"9"]
     [retry] = [verdict for verdict in broker.asked if isinstance(verdict, queue_pb2.RetryRequest)]
     assert retry.tokens == [b"8"]
-    assert says(retry.error, "has-wrong-type", value="processed_keys: ['8']")
+    assert "processed_keys: ['8'] has the wrong type or is out of range" in retry.error
 
 
 async def test_ack_rejected_by_the_broker_does_not_fail_other_acks() -> None:

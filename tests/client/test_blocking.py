@@ -18,7 +18,6 @@ from raftmq.errors import Outcome, RaftmqError
 from tests.support.client.blocking import program
 from tests.support.client.cluster import Cluster, Fault
 from tests.support.client.consumer import fill
-from tests.support.messages import message
 
 pytestmark = pytest.mark.extended
 
@@ -147,7 +146,7 @@ async def test_blocking_producer_post_raises_overloaded_when_the_send_buffer_is_
             assert len(ends) == taken
             producer.post(bytes(1_000), on_delivery=ends.append)
         assert len(ends) == taken + 1, "closing delivers what is posted"
-        with pytest.raises(RuntimeError, match=message("producer-is-not-open-use")):
+        with pytest.raises(RuntimeError, match="the producer is not open: use it inside `with`"):
             producer.post(b"x")
 
     await program(cluster, work)
@@ -183,9 +182,9 @@ async def test_blocking_producer_post_raises_on_invalid_records_and_logs_deliver
 
     def work(client: BlockingClient) -> None:
         with client.producer("t") as producer:
-            with pytest.raises(errors.InvalidArgument, match=message("must-be-bytes-not", data="str")):
+            with pytest.raises(errors.InvalidArgument, match="must be bytes, not str"):
                 producer.post("text")  # type: ignore[arg-type]
-            with pytest.raises(errors.InvalidArgument, match=message("must-be-pairs-of-name")):
+            with pytest.raises(errors.InvalidArgument, match="must be pairs of a name"):
                 producer.post(b"", headers={"name": b""})  # type: ignore[arg-type]
             with pytest.raises(errors.MessageTooLarge):
                 producer.post(bytes(2**21))
@@ -259,7 +258,7 @@ async def test_blocking_client_and_producer_open_without_a_with_block(cluster: C
 def test_blocking_connect_rejects_monkey_patched_threads(monkeypatch: pytest.MonkeyPatch) -> None:
     """With gevent's patched threads, the client would hang."""
     monkeypatch.setattr("_thread.start_new_thread", lambda *_: None)
-    with pytest.raises(RuntimeError, match=message("raftmq-cannot-be-used-where")):
+    with pytest.raises(RuntimeError, match="gevent or eventlet has patched"):
         raftmq.blocking.connect("127.0.0.1:1")
 
 
@@ -310,7 +309,7 @@ async def test_blocking_client_returns_a_group_consumer_if_the_consumer_is_given
         member = client.consumer(["t", "u"], group="g", commit="manual")
         assert isinstance(member, blocking.BlockingGroupConsumer)
         assert (member.topics, member.group) == (("t", "u"), "g")
-        with pytest.raises(errors.InvalidArgument, match=message("did-you-mean", hint="commit")):
+        with pytest.raises(errors.InvalidArgument, match=r"did you mean commit\?"):
             client.consumer("t", group="g", comit="manual")  # type: ignore[call-overload]
 
     await program(cluster, work)

@@ -19,7 +19,6 @@ from raftmq.client.queue_message import Lease, QueueMessage
 from raftmq.v1 import queue_pb2
 from tests.client.fake_group import KEY, blocking_consumer
 from tests.support.client.settling import Holder
-from tests.support.messages import message
 
 pytestmark = pytest.mark.usefixtures("records")
 
@@ -107,5 +106,5 @@ def test_blocking_client_call_from_its_own_event_loop_thread_raises_runtime_erro
     async def wait() -> None:
         thread.run(nothing())
 
-    with pytest.raises(RuntimeError, match=message("cannot-wait-for-client")):
+    with pytest.raises(RuntimeError, match="because that would deadlock"):
         thread.run(wait())

@@ -15,7 +15,6 @@ from tests.client.fake_group import PartitionListener, consumer
 from tests.support.client.blocking import program
 from tests.support.client.cluster import Cluster, Fault
 from tests.support.client.transacting import Queue, TransactionalCoordinator
-from tests.support.messages import message
 
 pytestmark = pytest.mark.extended
 
@@ -55,20 +54,18 @@ async def test_blocking_transaction_raises_errors_and_commits_nothing(cluster: C
             transaction.send("bills", value, **schedule)  # type: ignore[arg-type]
 
     def work(client: BlockingClient) -> None:
-        with pytest.raises(errors.InvalidArgument, match=message("must-be-bytes-not")):
+        with pytest.raises(errors.InvalidArgument, match="must be bytes, not"):
             send(client, "text")
-        with pytest.raises(
-            errors.InvalidArgument, match=message("must-be-between-0-and-not", timestamp_max_ms=255, timestamp_ms=256)
-        ):
+        with pytest.raises(errors.InvalidArgument, match="must be between 0 and 255, not 256"):
             send(client, b"", priority=256)
         with pytest.raises(errors.UnknownTopic), client.transaction("billing") as transaction:
             transaction.send("bils", b"a")
         cluster.script("Produce", Fault(refuse=errors.CorruptBatch("of all things")))
         with pytest.raises(errors.CorruptBatch):
             send(client, b"b")
-        with pytest.raises(RuntimeError, match=message("transaction-is-not-open-use")):
+        with pytest.raises(RuntimeError, match="the transaction is not open: use it inside `with`"):
             client.transaction("billing").send("bills", b"a")
-        with pytest.raises(errors.InvalidArgument, match=message("must-be-groupconsumer")):
+        with pytest.raises(errors.InvalidArgument, match="consumer must be a GroupConsumer, not"):
             client.transaction("billing", client.consumer("bills", start=0))  # type: ignore[arg-type]
 
     await program(cluster, work)
@@ -121,7 +118,7 @@ async def test_sync_client_transaction_aborts_if_a_consumed_record_never_reached
 
         with client.run(make()) as orders:
             with (
-                pytest.raises(errors.Unavailable, match=message("transaction-is-aborted-because-application")),
+                pytest.raises(errors.Unavailable, match="interrupted while it was receiving a record"),
                 client.transaction("billing", orders),
             ):
                 client.run(orders._records._fill())

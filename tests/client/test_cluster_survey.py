@@ -20,7 +20,6 @@ from raftmq.client.types import (
 )
 from raftmq.common import rpc_methods
 from tests.support.client.cluster import Cluster, Fault
-from tests.support.messages import says
 
 
 def view(
@@ -89,7 +88,7 @@ async def test_cluster_status_lists_a_requested_node_as_unresponsive_if_no_other
         survey = await client.cluster.survey(named=[1, 2, 7])
     assert sorted(survey.views) == [1, 2]
     assert list(survey.silent) == [7]
-    assert says(survey.silent[7], "node-can-reach"), "these nodes know nothing of handing it on"
+    assert "is too old to forward the request" in survey.silent[7], "these nodes know nothing of handing it on"
     assert cluster.count("DescribeCluster") == 3
 
 

@@ -22,7 +22,6 @@ from raftmq.v1 import types_pb2
 from tests.clock import LoopClock
 from tests.support.client.cluster import Cluster, Fault, Partition
 from tests.support.client.consumer import fill, take
-from tests.support.messages import message
 
 pytestmark = pytest.mark.extended
 
@@ -247,9 +246,7 @@ async def test_offset_gap_raises_data_loss_after_the_earlier_records(cluster: Cl
     cluster.edits["Fetch"] = lambda found: found.batches.pop(1)
     async with client.consumer("t", start=0) as consumer:
         assert await take(consumer, 3) == [b"0", b"1", b"2"]
-        with pytest.raises(
-            errors.DataLoss, match=message("expected-offset-but-got-batch", fetch_offset=3, base_offset=6)
-        ):
+        with pytest.raises(errors.DataLoss, match="expected offset 3, but got a batch at offset 6"):
             await anext(consumer)
         assert consumer.position(0) == 3
 
@@ -279,7 +276,7 @@ async def test_consumer_raises_on_a_batch_with_a_bad_checksum(cluster: Cluster, 
     edit_batch(cluster, 3, lambda batch: setattr(batch, "records", batch.records[:-1] + b"?"))
     async with client.consumer("t", start=0) as consumer:
         assert await take(consumer, 3) == [b"0", b"1", b"2"]
-        with pytest.raises(errors.CorruptBatch, match=message("batch-at-offset-fails-checksum", base_offset=3)):
+        with pytest.raises(errors.CorruptBatch, match="the batch at offset 3 fails its checksum"):
             await anext(consumer)
 
 

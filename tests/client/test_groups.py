@@ -12,7 +12,6 @@ from raftmq.client.groups import Groups, group_consumer
 from raftmq.errors import InvalidArgument, NoLeader, Unavailable, UnknownGroup
 from raftmq.v1 import groups_pb2
 from tests.support.client.commits import LOST, ScriptedCalls
-from tests.support.messages import message
 
 
 @pytest.fixture
@@ -54,11 +53,11 @@ async def test_retried_group_delete_succeeds_if_the_group_is_already_gone(calls:
     ("name", "value", "hint"),
     [
         ("enable_auto_commit", False, 'commit="manual"'),
-        ("comit", "manual", message("did-you-mean", hint="commit")),
-        ("strange", 1, message("options-are", known="assignor, ")),
-        ("partitions", [0], message("applies-only-to-consumer-without")),
-        ("until", "high_watermark", message("applies-only-to-consumer-without")),
-        ("on_trimmed", "latest", message("on-trimmed-must-be-error")),
+        ("comit", "manual", r"did you mean commit\?"),
+        ("strange", 1, "the options are assignor, "),
+        ("partitions", [0], "applies only to a consumer without a group"),
+        ("until", "high_watermark", "applies only to a consumer without a group"),
+        ("on_trimmed", "latest", 'on_trimmed must be "error" or "earliest"'),
     ],
 )
 def test_group_consumer_rejects_an_unknown_option_with_a_hint(name: str, value: object, hint) -> None:

@@ -13,7 +13,6 @@ from raftmq.common.tls.certificate_authority import Authority
 from raftmq.common.tls.client import Credentials
 from raftmq.errors import InvalidArgument
 from tests.common.tls.files import write_client
-from tests.support.messages import message
 
 
 @pytest.fixture
@@ -38,7 +37,7 @@ def test_secret_file_is_reread_and_keeps_its_last_value_during_rotation(
     found.append(secret())
     file.write_text("second\n")
     assert [*found, secret()] == ["first", "first", "first", "second"]
-    with pytest.raises(InvalidArgument, match=message("password-file-cannot-be-read")):
+    with pytest.raises(InvalidArgument, match=r"the password file .* cannot be read"):
         SecretFile(tmp_path / "none")
 
 

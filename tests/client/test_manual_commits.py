@@ -18,7 +18,6 @@ from raftmq.common import grpc_status
 from raftmq.errors import InvalidArgument, Outcome, PreconditionFailed, RaftmqError, StaleMember
 from raftmq.v1 import groups_pb2
 from tests.client.fake_group import KEY, Coordinator, Fetcher, PartitionListener, consumer
-from tests.support.messages import message
 
 pytestmark = pytest.mark.usefixtures("records")
 
@@ -63,7 +62,7 @@ async def test_committing_a_record_commits_the_offset_after_it() -> None:
         second = await anext(member)
         await member.commit(first)
         for wrong in (second.offset, [second]):
-            with pytest.raises(InvalidArgument, match=message("next-offset-to-read")) as caught:
+            with pytest.raises(InvalidArgument, match="must be a record or") as caught:
                 await member.commit(wrong)  # type: ignore[arg-type]
             assert caught.value.field == "offsets"
     assert ledger.commits == [(1, "")]
@@ -80,7 +79,7 @@ async def test_group_consumer_iteration_raises_if_its_on_assigned_callback_is_ca
 
     member._settings = replace(member._settings, on_assigned=load)
     async with member:
-        with pytest.raises(RaftmqError, match=message("task-that-awaited-was-cancelled")):
+        with pytest.raises(RaftmqError, match="a task that it awaited was cancelled"):
             await anext(member)
 
 
@@ -112,14 +111,14 @@ async def test_commit_below_the_committed_offset_raises() -> None:
             "",
             StaleMember,
             "offsets",
-            message("not-assigned-partition", key="orders", key2=1),
+            "not assigned partition orders/1",
         ),
         (
             {KEY: -1},
             "",
             InvalidArgument,
             "offsets",
-            message("at-offsets-cannot-be-negative", topic="orders", number=0, offset="-1"),
+            "orders/0 at -1: offsets cannot be negative",
         ),
         ({KEY: "7"}, "", InvalidArgument, "offsets", "orders/0 at '7'"),
         (
@@ -127,10 +126,10 @@ async def test_commit_below_the_committed_offset_raises() -> None:
             "ä" * 2_049,
             InvalidArgument,
             "metadata",
-            message("bytes-in-utf-8-but-limit", size=4098, metadata_bytes_max=4096),
+            "has 4098 bytes in UTF-8, but the limit is 4096",
         ),
-        ({KEY: 1}, {("orders", 1): "of another"}, InvalidArgument, "metadata", message("have-no-offset")),
-        (None, "x" * 4_097, InvalidArgument, "metadata", message("bytes-in-utf-8-but-limit", metadata_bytes_max=4096)),
+        ({KEY: 1}, {("orders", 1): "of another"}, InvalidArgument, "metadata", "have no offset in this commit"),
+        (None, "x" * 4_097, InvalidArgument, "metadata", r"has .* bytes in UTF-8, but the limit is 4096"),
     ],
 )
 async def test_invalid_commit_raises_and_commits_nothing(

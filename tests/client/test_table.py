@@ -19,7 +19,6 @@ from raftmq.v1 import types_pb2
 from tests.clock import LoopClock
 from tests.support.client.blocking import program
 from tests.support.client.cluster import Cluster, Fault, Partition
-from tests.support.messages import message
 
 pytestmark = pytest.mark.extended
 
@@ -58,7 +57,7 @@ async def test_topic_table_view_holds_the_latest_value_per_key_and_omits_tombsto
             await producer.send(None, key=b"hat")
         await prices.caught_up()
         assert dict(prices) == {"socks": 5.0}
-    with pytest.raises(RuntimeError, match=message("table-is-not-open-use")):
+    with pytest.raises(RuntimeError, match="the table is not open"):
         prices["socks"]
 
 
@@ -71,7 +70,7 @@ async def test_topic_table_view_returns_bytes_unless_key_or_value_decoders_are_g
         assert (dict(plain), dict(read)) == ({b"a": b'{"b": 1}'}, {b"a": {"b": 1}})
     wrong: Any
     for wrong in (3, asyncio.sleep):
-        with pytest.raises(errors.InvalidArgument, match=message("must-be-regular-function")) as refused:
+        with pytest.raises(errors.InvalidArgument, match="a regular function that takes bytes") as refused:
             client.table("t", value=wrong)
         assert refused.value.field == "value"
 
@@ -202,7 +201,7 @@ async def test_topic_table_view_raises_a_data_loss_fetch_error_on_every_later_ac
 async def test_topic_table_view_error_names_an_undecodable_key_and_its_offset(cluster: Cluster, client: Client) -> None:
     (partition,) = cluster.create("t")
     partition.append(make_batch([types_pb2.Record(key=b"\xff", value=b"")]))
-    with pytest.raises(errors.InvalidArgument, match=message("key-at-cannot-be-decoded", key="b'\\xff'", at="t/0@0")):
+    with pytest.raises(errors.InvalidArgument, match=r"the key b'\\xff' at t/0@0 cannot be decoded"):
         async with client.table("t", key=str):
             pass
 
@@ -219,7 +218,7 @@ async def test_blocking_topic_table_view_supports_key_lookups_and_iterating_over
 
     def work(client: BlockingClient) -> None:
         table: raftmq.blocking.BlockingTable[str, int] = client.table("prices", key=str, value=int)
-        with pytest.raises(RuntimeError, match=message("table-is-not-open-use")):
+        with pytest.raises(RuntimeError, match="the table is not open"):
             len(table)
         with table as prices, client.producer("prices") as producer:
             changes = prices.changes()

@@ -25,7 +25,6 @@ from raftmq.v1 import broker_pb2
 from tests.client.conftest import QUICK
 from tests.clock import LoopClock
 from tests.support.client.cluster import Cluster, Fault
-from tests.support.messages import message
 
 pytestmark = pytest.mark.extended
 
@@ -64,7 +63,7 @@ async def test_producer_delivery_timeout_error_includes_the_reason_of_the_broker
     ) as producer:
         with pytest.raises(
             errors.DeadlineExceeded,
-            match=message("not-acknowledged-within-ms-last", reason="QUEUE_FULL", message="full"),
+            match=r"not acknowledged within .* ms; last error: QUEUE_FULL: full",
         ) as late:
             await producer.send(b"a")
     assert (late.value.metadata["last_reason"], late.value.outcome) == ("QUEUE_FULL", errors.Outcome.UNKNOWN)
@@ -167,13 +166,13 @@ def silent() -> Iterator[Address]:
 
 async def test_rpc_timeout_includes_the_time_spent_connecting(silent: Address) -> None:
     channel = NodeChannel(silent)
-    with pytest.raises(errors.Unavailable, match=message("no-connection-to-within-ms", limit_ms=1)):
+    with pytest.raises(errors.Unavailable, match=r"no connection to .* within 1 ms"):
         await channel.call(rpc_methods.GET_METADATA, broker_pb2.GetMetadataRequest(), timeout_ms=1)
     await channel.close()
 
 
 async def test_connect_fails_after_connect_timeout_ms(silent: Address) -> None:
-    with pytest.raises(errors.Unavailable, match=message("no-answer-from-within-ms", limit_ms=1)):
+    with pytest.raises(errors.Unavailable, match=r"no answer from .* within 1 ms"):
         async with raftmq.connect(str(silent), connect_timeout_ms=1, retry=QUICK):
             pass
 

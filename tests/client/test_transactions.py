@@ -12,7 +12,7 @@ from raftmq.client import Client
 from raftmq.common import rpc_methods
 from raftmq.errors import Outcome, RaftmqError
 from tests.support.client.cluster import Cluster, Fault
-from tests.support.messages import field, message
+from tests.support.errors import field
 
 pytestmark = pytest.mark.extended
 
@@ -169,11 +169,11 @@ async def test_client_is_fenced_when_another_takes_its_transactional_id(cluster:
                 async with other.transaction("billing") as transaction:
                     await transaction.send("bills", b"b")
 
-        with pytest.raises(errors.FencedProducer, match=message("this-client-is-fenced-another")) as caught:
+        with pytest.raises(errors.FencedProducer, match="this client is fenced") as caught:
             await work()
         assert caught.value.outcome is Outcome.NOT_APPLIED
         calls = len(cluster.calls)
-        with pytest.raises(errors.FencedProducer, match=message("this-client-is-fenced-another")):
+        with pytest.raises(errors.FencedProducer, match="this client is fenced"):
             async with client.transaction("billing"):
                 raise AssertionError("it is not entered")
         assert len(cluster.calls) == calls
@@ -217,7 +217,7 @@ async def test_unanswered_transaction_commit_has_an_unknown_outcome(
             cluster.script("EndTransaction", *[Fault(lose_answer=True)] * 10_000)
             monkeypatch.setattr("raftmq.client._produce.transaction_manager.WITHIN_MS_MIN", 1)
 
-    with pytest.raises(RaftmqError, match=message("whether-transaction-is-committed", name="billing")) as caught:
+    with pytest.raises(RaftmqError, match="no node has confirmed whether transaction billing is committed") as caught:
         await work()
     assert caught.value.outcome is Outcome.UNKNOWN
     cluster.forget_script("EndTransaction")
@@ -230,7 +230,7 @@ async def test_unanswered_transaction_commit_has_an_unknown_outcome(
 async def test_only_one_transaction_is_open_per_transactional_id(cluster: Cluster, client: Client) -> None:
     (bills,) = cluster.create("bills")
     async with client.transaction("billing") as transaction:
-        with pytest.raises(errors.PreconditionFailed, match=message("need-different-ids")):
+        with pytest.raises(errors.PreconditionFailed, match="is already open in this client"):
             async with client.transaction("billing"):
                 raise AssertionError("it is not entered")
         async with client.transaction("other") as beside:
@@ -242,11 +242,11 @@ async def test_only_one_transaction_is_open_per_transactional_id(cluster: Cluste
 async def test_send_outside_the_transaction_block_raises(cluster: Cluster, client: Client) -> None:
     (bills,) = cluster.create("bills")
     transaction = client.transaction("billing")
-    with pytest.raises(RuntimeError, match=message("not-open-use-inside-async")):
+    with pytest.raises(RuntimeError, match="is not open: use it inside `async with`"):
         await transaction.send("bills", b"early")
     async with transaction:
         await transaction.send("bills", b"a")
-    with pytest.raises(RuntimeError, match=message("transaction-has-ended-use-inside")):
+    with pytest.raises(RuntimeError, match="the transaction has ended: use it inside"):
         await transaction.send("bills", b"late")
     assert bills.values() == [b"a"]
 
@@ -272,7 +272,7 @@ async def test_transaction_send_raises_at_once_on_a_bad_topic_or_value(cluster: 
     async with client.transaction("billing") as transaction:
         with pytest.raises(errors.UnknownTopic):
             await transaction.send("bils", b"a")
-        with pytest.raises(errors.InvalidArgument, match=message("must-be-bytes-not")):
+        with pytest.raises(errors.InvalidArgument, match="must be bytes, not"):
             await transaction.send("bills", "a")  # type: ignore[arg-type]
 
 

@@ -14,10 +14,8 @@ from raftmq.client import Client
 from raftmq.client.queue_message import Lease, QueueMessage
 from raftmq.errors import UnknownTopic
 from raftmq.v1 import queue_pb2
-from tests.support import messages
 from tests.support.client.cluster import Cluster
 from tests.support.client.settling import Holder
-from tests.support.messages import message
 
 pytestmark = pytest.mark.extended
 
@@ -33,11 +31,11 @@ async def test_reading_from_an_unopened_consumer_or_worker_raises(
     cluster: Cluster, client: Client, make: Callable[[Any], Any]
 ) -> None:
     cluster.create("t")
-    with pytest.raises(RuntimeError, match=message("not-open-use-inside-async")):
+    with pytest.raises(RuntimeError, match="is not open: use it inside `async with`"):
         await anext(make(client))
 
     def without_loop() -> None:
-        not_open = pytest.raises(RuntimeError, match=message("not-open-use-inside"))
+        not_open = pytest.raises(RuntimeError, match="is not open: use it inside `with`")
         with raftmq.blocking.connect(cluster.addresses) as blocking, not_open:
             next(iter(make(blocking)))
 
@@ -49,7 +47,7 @@ async def test_consumer_or_worker_stays_closed_after_a_failed_open(client: Clien
     source = MAKERS[name](client)
     with pytest.raises(UnknownTopic):
         await source.__aenter__()
-    with pytest.raises(RuntimeError, match=message("not-open-use-inside-async")):
+    with pytest.raises(RuntimeError, match="is not open: use it inside `async with`"):
         await anext(source)
 
 
@@ -58,7 +56,7 @@ async def test_using_the_client_from_another_event_loop_raises(cluster: Cluster,
     cluster.create("t")
 
     def elsewhere(call: Callable[[], Coroutine[Any, Any, object]]) -> None:
-        with pytest.raises(RuntimeError, match=messages.message("belongs-to-another-event-loop")):
+        with pytest.raises(RuntimeError, match="belongs to another event loop"):
             asyncio.run(call())
 
     async with client.producer("t") as producer, client.consumer("t", start=0) as consumer:
@@ -79,7 +77,7 @@ async def test_using_the_client_from_another_event_loop_raises(cluster: Cluster,
 async def test_using_the_client_after_fork_raises(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     """gRPC does not work in a child whose parent has used it. Calls hang, or a signal ends the process."""
     cluster.create("t")
-    after_fork = pytest.raises(RuntimeError, match=message("raftmq-cannot-be-used-after"))
+    after_fork = pytest.raises(RuntimeError, match="cannot be used after fork")
 
     def parent_and_child() -> None:
         with raftmq.blocking.connect(cluster.addresses) as client, client.producer("t") as producer:

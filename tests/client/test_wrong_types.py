@@ -9,7 +9,6 @@ import pytest
 from raftmq import errors
 from raftmq.client import Client, NewRecord
 from tests.support.client.cluster import Cluster
-from tests.support.messages import message
 
 pytestmark = pytest.mark.extended
 
@@ -66,8 +65,8 @@ async def test_batch_of_bare_bytes_instead_of_records_is_rejected(cluster: Clust
 
 async def test_acks_given_as_a_string_is_rejected(client: Client) -> None:
     foreign: Any = "all"
-    with pytest.raises(errors.InvalidArgument, match=message("all-quorum-leader-or-none-not", acks="'all'")) as caught:
+    with pytest.raises(errors.InvalidArgument, match="QUORUM, LEADER or NONE, not 'all'") as caught:
         client.producer("t", acks=foreign)
     assert caught.value.field == "acks"
-    with pytest.raises(errors.InvalidArgument, match=message("all-quorum-leader-or-none-not", acks="'all'")):
+    with pytest.raises(errors.InvalidArgument, match="QUORUM, LEADER or NONE, not 'all'"):
         await client.send_once("t", [NewRecord(b"")], message_id="m", acks=foreign)

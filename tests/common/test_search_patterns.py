@@ -8,7 +8,6 @@ from random import Random
 import pytest
 
 from raftmq.common.search_patterns import STEPS_MAX, SearchPattern
-from tests.support.messages import message
 
 pytestmark = pytest.mark.extended
 
@@ -72,12 +71,12 @@ def test_policy_regex_with_nested_quantifiers_does_not_backtrack_exponentially()
 @pytest.mark.parametrize(
     "text, cause",
     [
-        ("a.{40}b", message("pattern-is-too-complex-use")),
-        ("((?!a.{20}).)*$x", message("pattern-is-too-complex-use")),
-        ("(?=(?!a))", message("must-not-contain-another")),
-        ("(?P<name>a)", message("group-that-begins-with-must")),
+        ("a.{40}b", "the pattern is too complex"),
+        ("((?!a.{20}).)*$x", "the pattern is too complex"),
+        ("(?=(?!a))", "must not contain another one"),
+        ("(?P<name>a)", r"a group that begins with .* must be"),
         ("[[:digit:]]", "POSIX"),
-        (r"(a)\1", message("escape-sequence-is-not-supported")),
+        (r"(a)\1", r"the escape sequence .* is not supported"),
     ],
 )
 def test_policy_regex_with_unsupported_syntax_raises_value_error_with_the_cause(text, cause):

@@ -13,7 +13,6 @@ from raftmq.config.default_paths import DEFAULT_CONFIG
 from raftmq.config.loader import load_development
 from raftmq.config.overrides import _keys, variables_without_prefix
 from raftmq.config.validation import check
-from tests.support.messages import message
 
 pytestmark = pytest.mark.extended
 
@@ -133,7 +132,7 @@ def test_config_file_is_optional_if_environment_variables_define_the_nodes(
     ]
     assert check(DEFAULT_CONFIG)[0] == config
     assert local_node_id(config, "MQ2") == 2
-    with pytest.raises(ConfigError, match=message("choose-with-node")):
+    with pytest.raises(ConfigError, match="does not identify one node"):
         local_node_id(config, "mq")
     with pytest.raises(ConfigError, match="No such file"):
         load("named.yml")

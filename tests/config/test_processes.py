@@ -11,7 +11,6 @@ from raftmq.common.tls import node_name
 from raftmq.common.tls.node_credentials import NodeTls
 from raftmq.config import Address, ClusterConfig, ConfigError, dump, parse
 from raftmq.config.certificates import closed
-from tests.support.messages import message
 
 
 def hosts(*nodes: str, more: str = "") -> ClusterConfig:
@@ -71,7 +70,7 @@ def test_config_rejects_extra_broker_processes_whose_ids_or_ports_collide_or_ove
 
 
 def test_config_host_lookup_rejects_the_node_id_of_an_extra_broker_process() -> None:
-    with pytest.raises(ConfigError, match=message("process-of-node", node_id=1001, parent=1)):
+    with pytest.raises(ConfigError, match="1001 is a process of node 1;"):
         hosts("id: 1, host: a, processes: 2").host(1001)
 
 

@@ -48,7 +48,6 @@ from tests.protocols.amqp import client as amqp
 from tests.protocols.sqs.amazon import Amazon, queue_arn, refused
 from tests.support.integration.kafka import configure_group, settle, share_consumer
 from tests.support.integration.logins import ISSUER_KEY, PASSWORD, Home, home
-from tests.support.messages import message, says
 
 __all__ = ["home"]  # fixtures
 
@@ -69,7 +68,7 @@ def test_cli_authenticates_with_a_certificate_or_a_password_file(home: Home) -> 
     refused = home.run("user", "delete", "billing", **as_billing)
     assert (refused.returncode, "PERMISSION_DENIED" in refused.stderr) == (4, True)
     wrong = home.run("whoami", RAFTMQ_USER="billing", RAFTMQ_PASSWORD_FILE="cluster.yml")
-    assert (wrong.returncode, says(wrong.stderr, "name-or-password-is-wrong")) == (4, True)
+    assert (wrong.returncode, "the name or the password is wrong" in wrong.stderr) == (4, True)
 
 
 async def test_session_is_valid_on_all_nodes_until_the_password_changes(home: Home) -> None:
@@ -82,7 +81,7 @@ async def test_session_is_valid_on_all_nodes_until_the_password_changes(home: Ho
         await client.users.set_password("billing", PASSWORD + "2")
     async with asyncio.timeout(30):
         for address in home.addresses:  # the old session ends there as soon as the node has heard of it
-            with pytest.raises(Unauthenticated, match=message("changed-their-password")):
+            with pytest.raises(Unauthenticated, match="the session has ended: its user has logged out"):
                 await _call_until_rejected(home, address, session)
     async with raftmq.connect(home.addresses[1], tls=home.admin) as admin:
         await admin.users.set_password("billing", PASSWORD)
@@ -118,7 +117,7 @@ async def _call_until_rejected(home: Home, address: str, metadata: Any) -> None:
 async def test_grpc_calls_authenticate_with_basic_auth_metadata(home: Home) -> None:
     for address in home.addresses:
         assert await _authenticated_user(home, address, (("authorization", basic("billing", PASSWORD)),)) == "billing"
-        with pytest.raises(Unauthenticated, match=message("name-or-password-is-wrong")):
+        with pytest.raises(Unauthenticated, match="the name or the password is wrong"):
             await _authenticated_user(home, address, (("authorization", basic("billing", "wrong")),))
 
 
@@ -132,7 +131,7 @@ async def test_external_jwt_authenticates_unless_it_has_expired(home: Home) -> N
     )
     async with raftmq.connect(home.addresses[0], tls=home.admin, token=lambda: next(tokens)) as client:
         assert await client.users.who_am_i() == "robot"
-    with pytest.raises(Unauthenticated, match=message("token-has-expired-get-new")):
+    with pytest.raises(Unauthenticated, match="the token has expired"):
         async with raftmq.connect(
             home.addresses[0], tls=home.admin, token=jwt.encode(claims | {"exp": 1}, jwt.Key.load(ISSUER_KEY, "ES256"))
         ):
@@ -253,9 +252,7 @@ def test_kafka_clients_authenticate_with_sasl_and_are_limited_by_acls(home: Home
     producer.flush(60)
     assert told == [None]
     admin = AdminClient(settings)
-    with pytest.raises(
-        KafkaException, match=message("may-not", caller="billing", operation="create", thing="topic 'forbidden'")
-    ):
+    with pytest.raises(KafkaException, match="billing may not create topic 'forbidden'"):
         admin.create_topics([NewTopic("forbidden", 1, 3)])["forbidden"].result(60)
     consumer = Consumer(settings | {"group.id": "forbidden"})
     consumer.subscribe([topic])
@@ -324,12 +321,7 @@ async def test_amqp_clients_authenticate_and_are_limited_by_acls(home: Home) -> 
             assert (await amqp.rejection(call)).code in (403, 404)
         assert (await amqp.rejection(user.declare("mine.expiring", x_expires=60_000))).code == 403
         await admin.admin.add_rules([AccessRule("rabbit", "topic", "mine.work", allow=("delete",))])
-        assert says(
-            (await amqp.rejection(user.call(Queue.Purge(queue="mine.work")))).text,
-            "may-not",
-            operation="alter",
-            thing="group",
-        )
+        assert "may not alter group" in (await amqp.rejection(user.call(Queue.Purge(queue="mine.work")))).text
         assert (await other.count("theirs"), await other.count("mine.work")) == (0, 1)
         await user.consume("mine.work")
         assert (await user.delivery()).properties.user_id == "rabbit"
@@ -467,7 +459,7 @@ async def test_console_session_enforces_acls_and_origin_and_ends_at_logout(home:
         session = (("authorization", f"Bearer {cookie.partition('=')[2].partition(';')[0]}"),)
         async with raftmq.connect(home.addresses[1], tls=ca, token=session[0][1].removeprefix("Bearer ")) as thief:
             assert await thief.users.who_am_i() == "billing"
-            with pytest.raises(Unauthenticated, match=message("requires-old-one")):
+            with pytest.raises(Unauthenticated, match="changing a password requires the old one"):
                 await thief.users.set_password("billing", "stolen password")
         # A browser goes on sending a password that it was once asked for.
         assert await status("/api/Monitoring/GetOverview", {}, Authorization=basic("billing", "old password")) == 200
@@ -475,7 +467,7 @@ async def test_console_session_enforces_acls_and_origin_and_ends_at_logout(home:
         assert await status("/api/Monitoring/GetOverview", {}) == 401
         async with asyncio.timeout(30):
             for address in home.addresses:
-                with pytest.raises(Unauthenticated, match=message("changed-their-password")):
+                with pytest.raises(Unauthenticated, match="the session has ended: its user has logged out"):
                     await _call_until_rejected(home, address, session)
         # A cookie that counts no more does not lock out: the browser is asked to sign in, and forgets it.
         async with browser.get("/api/session", headers={"Cookie": cookie.partition(";")[0]}) as answer:
@@ -540,7 +532,7 @@ def test_kafkas_admin_client_manages_users_and_acls_with_a_token(home: Home) -> 
     with pytest.raises(KafkaException, match="the host must be"):
         results(admin.create_acls([binding("10.0.0.1")]))
     subject = AclBinding(*ledger, "User:CN=clerk,O=x", "*", AclOperation.WRITE, AclPermissionType.DENY)
-    with pytest.raises(KafkaException, match=message("certificate-user-is-common-name")):
+    with pytest.raises(KafkaException, match="common name, not its whole subject"):
         results(admin.create_acls([subject]))
     assert home.run("acl", "deny", "admin", "write", "--topic", "ledger.eu").returncode == 2
     results(admin.create_acls([binding("*")]))

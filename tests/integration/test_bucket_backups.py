@@ -22,7 +22,6 @@ from tests.cli.conftest import Command, raftmq_command
 from tests.integration.clusters import free_ports
 from tests.integration.workload import until
 from tests.support.integration.processes import configuration, started
-from tests.support.messages import says
 from tests.support.mirrors import read, write
 
 __all__ = ["raftmq_command"]
@@ -134,13 +133,13 @@ async def test_continuous_backup_creates_restore_points_and_exposes_their_age_as
 @pytest.mark.parametrize(
     ("bucket", "variables", "cause"),
     [
-        ("misspelled", {}, "no-such-bucket"),
-        (BUCKET, {"AWS_SECRET_ACCESS_KEY": "wrong"}, "bucket-access-denied"),
-        (BUCKET, {"AWS_ACCESS_KEY_ID": READER_KEY_ID}, "bucket-access-denied"),
+        ("misspelled", {}, "the bucket does not exist"),
+        (BUCKET, {"AWS_SECRET_ACCESS_KEY": "wrong"}, "check the keys and their permissions"),
+        (BUCKET, {"AWS_ACCESS_KEY_ID": READER_KEY_ID}, "check the keys and their permissions"),
     ],
 )
 async def test_backup_fails_fast_on_a_wrong_bucket_key_or_permission(
     raftmq_command: Command, seaweedfs: SeaweedFs, bucket: str, variables: dict[str, str], cause: str
 ) -> None:
     ended = await raftmq_command("backup", f"s3://{bucket}/p", "--every", "1m", **seaweedfs.environment | variables)
-    assert (ended.code, says(" ".join(ended.err.split()), cause)) == (ExitCode.USAGE, True), ended.err
+    assert (ended.code, cause in " ".join(ended.err.split())) == (ExitCode.USAGE, True), ended.err

@@ -23,7 +23,6 @@ from tests.differential.kafka_sequences import EPOCH_MS, Record
 from tests.integration.workload import until, until_logged
 from tests.support.integration.kafka import until_newest_version
 from tests.support.kafka.connection import Connection, connect
-from tests.support.messages import says
 
 pytestmark = pytest.mark.integration
 
@@ -203,7 +202,7 @@ async def test_kafka_create_topics_honours_manual_replica_assignments_and_delete
     for invalid in ([[1, 1]], [[1], [1, 2]], [[9]], [[-1]], [[]]):
         assert error_of(await nodes.create(*invalid)) == "INVALID_REPLICA_ASSIGNMENT"
     created = await nodes.create([3, 1], [2, 3], min_insync_replicas="1")
-    await until_logged(cluster, 1, lambda log: says(log, "tolerates-no-node-failure"))
+    await until_logged(cluster, 1, lambda log: "a topic with two replicas tolerates no node failure" in log)
     more = {"name": TOPIC, "count": 3, "assignments": [{"broker_ids": [1, 2]}]}
     assert not error_of(await nodes.call(ApiKey.CREATE_PARTITIONS, topics=[more], timeout_ms=TIMEOUT_MS))
 

@@ -21,7 +21,6 @@ from raftmq.config import dump, load
 from raftmq.errors import TlsFailed
 from tests.common.tls.files import write_client
 from tests.integration.clusters import configuration, end
-from tests.support.messages import says
 
 pytestmark = pytest.mark.integration
 
@@ -103,12 +102,12 @@ async def test_mutual_tls_rejects_untrusted_clients_and_rotates_its_ca_under_loa
 
         # A rejected client gets the reason immediately.
         first = cluster.bootstrap.split(",")[0]
-        assert says(await _rejection(first, None), "node-speaks-tls")
-        assert says(await _rejection(first, certs / "ca.pem"), "asks-for-client-certificate")
+        assert "the node speaks TLS at this port" in await _rejection(first, None)
+        assert "asks for a client certificate" in await _rejection(first, certs / "ca.pem")
         outsider = write_client(tmp_path / "outsider.pem", Authority.create("other"))
-        assert says(await _rejection(first, outsider), "node-certificate-is-refused")
+        assert "the node's certificate is refused" in await _rejection(first, outsider)
         own = raftmq.Tls(ca=certs / "ca.pem", certificate=outsider)
-        assert says(await _rejection(first, own), "does-not-accept-this-client-certificate")
+        assert "does not accept this client's certificate" in await _rejection(first, own)
 
         # The http port: load balancers need no certificate, names and numbers do.
         assert (await _page(cluster, "/readyz")).endswith("\r\n\r\nok\n")

@@ -24,7 +24,6 @@ from tests.protocols.sqs.speaker import sqs_json_client
 from tests.support.integration import kafka
 from tests.support.integration.backups import command
 from tests.support.integration.processes import configuration, pids, started, with_processes
-from tests.support.messages import says
 
 pytestmark = pytest.mark.integration
 HOST = NodeId(1)
@@ -58,7 +57,7 @@ async def test_supervisor_restarts_a_killed_broker_process_and_its_children_exit
 
         await until(has_exited)
         assert cluster.exit_status(HOST) == EXIT_REFUSED
-        assert says(" ".join(cluster.log_tail(HOST).split()), "must-keep-running-process", node=1001)
+        assert "must keep running process 1001, whose data" in " ".join(cluster.log_tail(HOST).split())
 
 
 @pytest.mark.slow

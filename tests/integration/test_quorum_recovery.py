@@ -17,7 +17,6 @@ from raftmq.config import dump, load
 from tests.integration.clusters import configuration, end
 from tests.integration.workload import until
 from tests.support.integration.logins import Home
-from tests.support.messages import says
 
 pytestmark = pytest.mark.integration
 
@@ -61,7 +60,7 @@ async def test_cluster_recovers_from_one_restarted_survivor_and_repairs_the_lost
         assert too_early.returncode == ExitCode.UNAVAILABLE
         assert "cluster recover" in too_early.stderr
         nothing_lost = home.run("cluster", "give-up-lost", "orders", "0", "--first", "0", "--last", "0", "--yes")
-        assert says(nothing_lost.stderr, "may-have-a-copy", node=1)
+        assert "node 1 may have a copy, but does not respond" in nothing_lost.stderr
 
         plan = json.loads(home.done("cluster", "recover", "--json"))
         home.done("cluster", "recover", "--confirm", plan["plan_id"])

@@ -27,7 +27,6 @@ from tests.integration import clusters
 from tests.protocols.amqp.client import Client, connected, until
 from tests.rabbitmq import exports
 from tests.rabbitmq.exports import SHOP, policy
-from tests.support.messages import says
 
 __all__ = ["closed_address", "raftmq_command"]
 pytestmark = pytest.mark.integration
@@ -151,7 +150,7 @@ async def test_rabbitmq_import_applies_policies_to_existing_queues_and_reports_c
         assert [(one["names"], "x-max-priority" in one["why"]) for one in told["conflicts"]] == [(["sizes@home"], True)]
         assert {"by-size -> sizes@home", "for dead"} <= {name for one in told["left_out"] for name in one["names"]}
         assert (told["altered"]["queues"], told["made"]["bindings"], told["made"]["policies"]) == (1, 4, 0)
-        assert any(says(one["why"], "would-also-change", key="dead") for one in told["changed"])
+        assert any("policies would also change dead, a queue of SQS" in one["why"] for one in told["changed"])
         settings = (await admin.queues.describe_group("orders", "amqp"))[0].settings
         assert (settings.dead_letter_exchange, settings.drain_per_s) == ("graveyard", 7)
         unused = {topic.name: topic.unused_ms for topic in await admin.admin.list_topics()}
@@ -246,7 +245,7 @@ async def test_rabbitmq_move_leaves_messages_it_cannot_store_in_the_source_queue
     async with connected(cluster) as client, raftmq.connect(cluster.bootstrap) as admin:
         await client.declare("old")
         await client.publish("old", b"first", large := b"x" * 200_000, b"last")
-        assert says((await command(*old_to_new(cluster))).err, "queue-does-not-exist", value="new@here", where="raftmq")
+        assert "queue new@here does not exist in raftmq" in (await command(*old_to_new(cluster))).err
         await admin.admin.create_topic("new_x40_here", partitions=1, max_batch_bytes=100_000)
         ended = await command(*old_to_new(cluster))
         assert (ended.code, ended.out, "MESSAGE_TOO_LARGE" in ended.err) == (REFUSED, "moved 1 message\n", True)
@@ -330,11 +329,8 @@ async def test_explain_queue_reports_dead_letters_waiting_for_a_missing_exchange
         await client.declare("jobs", x_dead_letter_exchange="missing")
         await client.publish("jobs", b"rejected")
         client.send(Basic.Reject((await client.get("jobs", no_ack=False)).tag, requeue=False))
-    assert says(
-        (await command("explain", "queue", "jobs", "amqp")).out,
-        "exchange-has-not-yet-accepted",
-        dead_letter_exchange="missing",
-        value="1 dead letter",
+    assert (
+        "exchange missing has not yet accepted 1 dead letter" in (await command("explain", "queue", "jobs", "amqp")).out
     )
 
 

@@ -11,7 +11,6 @@ from raftmq.node.storage.keys import Family, pair_key
 from raftmq.node.storage.rocksdb_store import RocksStore
 from raftmq.node.storage.verify import verify
 from tests.integration.workload import Workload, until
-from tests.support.messages import says
 
 pytestmark = [pytest.mark.integration, pytest.mark.new_nodes]
 
@@ -42,7 +41,7 @@ async def test_replica_with_a_corrupt_log_is_rebuilt_while_the_cluster_keeps_ser
             return len(replicas) == 4 and not any(replica.suspect for replica in replicas)
 
         await until(is_whole)
-    assert says(cluster.log_tail(NODE, 1000), "damaged-replica-is-rebuilt")
+    assert "damaged replica is rebuilt" in cluster.log_tail(NODE, 1000)
     assert await cluster.stop(NODE)
     report = verify(directory)
     assert report.is_sound, report.findings

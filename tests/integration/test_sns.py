@@ -26,7 +26,6 @@ from tests.protocols.amqp import client as amqp
 from tests.protocols.sqs.amazon import Amazon, queue_arn, refused
 from tests.support.integration.exchanges import example
 from tests.support.integration.kafka import until_newest_version
-from tests.support.messages import message, says
 
 pytestmark = pytest.mark.integration
 
@@ -205,9 +204,12 @@ async def test_grpc_and_amqp_publishes_to_an_sns_topic_are_rejected_once_it_has_
         await client.exchanges.bind("shop", topic="log")
         await client.publish("shop", b"by grpc")
         await amazon.subscribed(topic, "socks", FilterPolicy='{"kind": ["sock"]}', **RAW)
-        assert says((await amqp.rejection(rabbit.publish("", b"by amqp", exchange="shop"))).text, "publish-by-sns")
+        assert (
+            "routes to an SNS subscription with a filter"
+            in (await amqp.rejection(rabbit.publish("", b"by amqp", exchange="shop"))).text
+        )
         await client.exchanges.bind("shop", topic="log")  # from now on, no node routes by less than all of this
-        with pytest.raises(PreconditionFailed, match=message("publish-by-sns")):
+        with pytest.raises(PreconditionFailed, match="routes to an SNS subscription with a filter"):
             await client.publish("shop", b"refused")
         await amazon.publish(TopicArn=topic, Message="by sns")
         async with client.consumer("log", start="earliest", until="high_watermark") as consumer:

@@ -19,7 +19,6 @@ from raftmq.common.ids import NodeId
 from raftmq.core.records.batch import partition_for_key
 from tests.protocols.amqp.client import connected, until
 from tests.protocols.sqs.speaker import Json, SqsJsonClient, arn, entries, metric, redrive, refused, sqs_json_client
-from tests.support import messages
 from tests.support.integration.exchanges import EXAMPLES
 from tests.support.integration.kafka_suites import run
 from tests.support.integration.sqs import bodies, status_of, wait_for_value
@@ -452,7 +451,7 @@ async def test_sqs_fifo_message_group_and_equal_grpc_record_key_go_to_the_same_p
     assert sorted(bodies(first)) == list("abcdef")
     narrow = sqs.ask("SetQueueAttributes", queue, Attributes={"DeduplicationScope": "queue"})
     assert await refused(narrow) == "InvalidAttributeValue"
-    with pytest.raises(raftmq.errors.PreconditionFailed, match=messages.message("topic-is-sqs-fifo-queue")):
+    with pytest.raises(raftmq.errors.PreconditionFailed, match="is an SQS FIFO queue: adding partitions"):
         await client.admin.alter_topic(queue, partitions=4)
 
 

@@ -23,7 +23,6 @@ from raftmq.errors import Unauthenticated
 from raftmq.v1 import access_pb2, access_pb2_grpc
 from tests.integration.clusters import configuration, free_ports
 from tests.support.integration.logins import ISSUER_KEY, Home, running
-from tests.support.messages import message, says
 from tests.support.openid import serving, trusted_certificate
 
 pytestmark = pytest.mark.integration
@@ -37,16 +36,16 @@ USERS = [
     ({"email": "admin"}, "corp:admin"),
 ]
 REJECTED = [
-    (ADA | {"email_verified": False}, "email-address-is-unverified"),
-    (ADA | {"email_verified": "false"}, "email-address-is-unverified"),
-    (ADA | {"email_verified": False, "client_id": "shop"}, "email-address-is-unverified"),
-    ({}, "token-has-no-name-claim"),
-    ({"email": "", "client_id": "shop"}, "not-valid-user-name"),
-    ({"email": ["admin"]}, "not-valid-user-name"),
-    ({"email": "ada\n"}, "not-valid-user-name"),
-    ({"email": "x" * 251}, "not-valid-user-name"),
-    ({"email": "service:shop"}, "name-is-reserved-for-services"),
-    (ADA | {"exp": 1}, "token-has-expired-get-new"),
+    (ADA | {"email_verified": False}, "has not verified the user's email address"),
+    (ADA | {"email_verified": "false"}, "has not verified the user's email address"),
+    (ADA | {"email_verified": False, "client_id": "shop"}, "has not verified the user's email address"),
+    ({}, "the token has no claim"),
+    ({"email": "", "client_id": "shop"}, "is not a valid user name"),
+    ({"email": ["admin"]}, "is not a valid user name"),
+    ({"email": "ada\n"}, "is not a valid user name"),
+    ({"email": "x" * 251}, "is not a valid user name"),
+    ({"email": "service:shop"}, "is reserved for services"),
+    (ADA | {"exp": 1}, "the token has expired"),
 ]
 
 
@@ -149,7 +148,7 @@ async def test_a_rejected_token_is_audited_with_the_reason(home: Home, listeners
     token = listeners.token({"email": "eve@example.com", "email_verified": False})
     await listeners.kafka(token, "")
     entry = await home.audited(resources=["user corp:eve@example.com"], outcome="UNAUTHENTICATED", address="127.0.0.1")
-    assert says(entry["reason"], "email-address-is-unverified")
+    assert "has not verified the user's email address" in entry["reason"]
 
 
 @pytest.mark.parametrize(("claims", "name"), USERS)
@@ -164,7 +163,7 @@ async def test_invalid_jwt_is_rejected_by_grpc_kafka_http_and_the_console(
     listeners: Listeners, claims: dict[str, Any], reason: str
 ) -> None:
     errors = [*await listeners.bearing(listeners.token(claims)), await listeners.console(claims)]
-    assert [error for error in errors if not says(error, reason)] == []
+    assert [error for error in errors if reason not in error] == []
 
 
 async def test_jwt_with_a_client_id_but_no_user_name_authenticates_api_calls_but_not_a_console_login(
@@ -173,7 +172,7 @@ async def test_jwt_with_a_client_id_but_no_user_name_authenticates_api_calls_but
     claims = {"client_id": "ada@example.com"}
     name = "corp:service:ada@example.com"
     assert await listeners.bearing(listeners.token(claims), name) == [name] * 3
-    assert says(await listeners.console(claims), "token-has-no-name-claim")
+    assert "the token has no claim" in await listeners.console(claims)
 
 
 async def test_jwt_subject_admin_from_an_issuer_with_a_user_prefix_gets_no_admin_rights(listeners: Listeners) -> None:
@@ -189,8 +188,8 @@ async def test_token_size_limit_is_the_same_for_grpc_kafka_and_http(home: Home, 
     assert TOKEN_BYTES_MAX - 4 < len(largest) <= TOKEN_BYTES_MAX < len(larger)
     assert await listeners.bearing(largest, "corp:ada@example.com") == ["corp:ada@example.com"] * 3
     errors = [*await listeners.bearing(larger), await listeners.kafka(larger * 10, "")]
-    assert [error for error in errors if not says(error, "token-is-too-large")] == []
-    with pytest.raises(Unauthenticated, match=message("token-is-too-large")):
+    assert [error for error in errors if "put fewer groups into it" not in error] == []
+    with pytest.raises(Unauthenticated, match="put fewer groups into it"):
         async with raftmq.connect(home.addresses[0], tls=listeners.ca, token=lambda: larger * 10):
             pass
 
@@ -204,6 +203,6 @@ async def test_console_login_warns_if_the_jwt_has_an_overage_claim_instead_of_th
     home: Home, listeners: Listeners
 ) -> None:
     answer = await listeners.log_in({"email": "many@example.com", "_claim_names": {"groups": "src1"}})
-    assert says(answer["warning"], "group-overage-marker", marker="_claim_names")
+    assert "the group overage marker '_claim_names'" in answer["warning"]
     assert (answer["account"]["startPage"], answer["account"]["contact"]) == ("/account", "admin")
     assert (await home.audited(caller="corp:many@example.com", outcome="OK"))["reason"] == answer["warning"]

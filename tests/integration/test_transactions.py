@@ -19,7 +19,6 @@ from raftmq.common.ids import NodeId
 from raftmq.errors import FencedProducer, RaftmqError
 from tests.integration.workload import until
 from tests.support.integration.exchanges import example
-from tests.support.messages import message
 
 pytestmark = pytest.mark.integration
 
@@ -98,7 +97,7 @@ async def test_new_producer_with_the_same_transactional_id_fences_the_old_one(
                 async with successor.transaction("billing") as following:
                     await following.send("bills", b"in time")
 
-        with pytest.raises(FencedProducer, match=message("this-client-is-fenced-another")):
+        with pytest.raises(FencedProducer, match="this client is fenced"):
             await hang()
     assert await read(client, "bills") == [b"in time"]
 

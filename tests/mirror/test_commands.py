@@ -27,7 +27,6 @@ from raftmq.v1 import groups_pb2
 from tests.integration.clusters import free_ports
 from tests.protocols.amqp.client import until
 from tests.support.cli.subprocesses import run
-from tests.support.messages import says
 
 pytestmark = [pytest.mark.integration, pytest.mark.asyncio(loop_scope="module")]
 
@@ -140,8 +139,8 @@ async def test_mirror_command_reports_a_wrong_source_password_as_a_failed_login_
 async def test_denied_kafka_source_access_lists_the_required_permissions(clusters: Clusters) -> None:
     code, out = await clusters.mirror("run", "secret", *clusters.source_options("kafka", PASSWORD))
     assert code
-    assert says(out, "source-kafka-cluster-denies-access")
-    assert says(out, "needs-read-and-describeconfigs")
+    assert "the source Kafka cluster denies access" in out
+    assert "needs Read and DescribeConfigs on the topics" in out
 
 
 async def test_mirror_copies_a_rewound_group_offset(clusters: Clusters) -> None:

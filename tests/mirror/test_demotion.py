@@ -21,7 +21,7 @@ from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.sim import Cluster
 from raftmq.testing.sim.workloads.workload import until_done
 from raftmq.v1 import broker_pb2, mirrors_pb2, transactions_pb2
-from tests.support.messages import field, message
+from tests.support.errors import field
 from tests.support.mirrors import TOPIC, read, records_at, simulate, write
 
 pytestmark = pytest.mark.extended
@@ -77,7 +77,7 @@ def test_turning_a_topic_into_a_mirror_fails_as_not_ready_while_a_transaction_is
         async with client.transaction("till") as transaction:
             await transaction.send(TOPIC, b"sold", partition=0)
             await asyncio.sleep(1)  # virtual time, in which the record is appended
-            with pytest.raises(NotReady, match=message("transaction-is-open")):
+            with pytest.raises(NotReady, match="a transaction is open in"):
                 await demote(client)
         await demote(client)
         await copy(client, 2)
@@ -117,7 +117,7 @@ def test_requests_to_convert_replace_or_append_to_a_mirror_topic_fail_with_a_sta
         with pytest.raises(MirrorFenced, check=field("mirror_source")):
             await Destination(client).append(pending, 0, next(pack(records_at(0), 0)), 1)
         await Destination(client).promote(TOPIC)
-        with pytest.raises(PreconditionFailed, match=message("is-writable")):
+        with pytest.raises(PreconditionFailed, match="is writable"):
             await demote(client)
         await write(client, b"own")
 

@@ -25,7 +25,6 @@ from raftmq.mirror.runner import Mirror, MirrorOptions
 from raftmq.mirror.source import MirrorError
 from raftmq.settings import QueueSettings
 from raftmq.testing.cluster_launcher import configuration, started
-from tests.support.messages import message, says
 from tests.support.mirrors import TOPIC, differences, mirroring, read, write
 
 pytestmark = [pytest.mark.integration, pytest.mark.asyncio(loop_scope="module")]
@@ -112,7 +111,7 @@ async def test_repeated_mirror_failbacks_keep_all_records_without_recreating_the
     for number in range(3):
         expected.append(b"%d" % number)
         await write(new, expected[-1])
-        assert says(await rejection(old, new), "may-be-swapped")
+        assert "--from-raftmq and --bootstrap may be swapped" in await rejection(old, new)
         assert await fail_back(new, old, tmp_path) == ("", {})
         with pytest.raises(TopicReadOnly):
             await write(old, b"late")
@@ -139,7 +138,7 @@ async def test_mirror_failback_recopies_a_topic_if_the_former_primary_deleted_me
     await finish_messages(pair.east, 3)
     await pair.east.admin.delete_records(TOPIC, {0: 3})
     reason, saved = await fail_back(pair.west, pair.east, tmp_path)
-    assert (says(reason, "have-not-finished"), saved) == (True, {})
+    assert ("removed messages that groups in the new cluster have not finished" in reason, saved) == (True, {})
     await switch(pair.west, pair.east)
     assert await finish_messages(pair.east, 3) == [b"a", b"b", b"c"]
 
@@ -162,7 +161,7 @@ async def test_mirror_failback_rejects_a_topic_that_was_recreated_in_the_former_
     await pair.east.admin.delete_topic(TOPIC)
     await pair.east.admin.create_topic(TOPIC, partitions=2)
     await write(pair.east, b"a", b"b", b"c")
-    assert says(await rejection(pair.west, pair.east), "not-promoted-copy")
+    assert "is not a promoted copy of it" in await rejection(pair.west, pair.east)
 
 
 async def test_mirror_failback_deletes_nothing_if_diverged_records_cannot_be_saved_to_a_file(
@@ -171,7 +170,7 @@ async def test_mirror_failback_deletes_nothing_if_diverged_records_cannot_be_sav
     await write(pair.east, b"own")
     with pytest.raises(FileNotFoundError):
         await fail_back(pair.west, pair.east, tmp_path / "missing")
-    with pytest.raises(MirrorError, match=message("failback-of-topic-has-not-finished", name="orders")):
+    with pytest.raises(MirrorError, match="the failback of topic orders has not finished"):
         await Mirror(RaftmqSource(pair.west), pair.east, MirrorOptions([TOPIC]), print).run()
     await Destination(pair.east).promote(TOPIC)
     await write(pair.east, b"later")
@@ -201,7 +200,7 @@ async def test_failback_command_saves_diverged_records_for_replay(pair: Pair, tm
     diverged, bindings = (Path(line.strip()) for line in out.splitlines() if line.endswith(".jsonl"))
     assert [(one["partition"], one["offset"]) for one in lines(diverged)] == [(1, 0)]
     assert [one["exchange"] for one in lines(bindings)] == ["only-east"]
-    assert says((await command(*failback))[1], "already-mirror-of-new")
+    assert "is already a mirror of the new cluster" in (await command(*failback))[1]
 
     await east.exchanges.delete("only-east")
     code, out = await command("produce", TOPIC, "--format", "records", diverged, "--bootstrap", pair.west_address)

@@ -32,7 +32,6 @@ from raftmq.node.broker.mirror.findings import check_comparison, redact
 from raftmq.settings import QueueSettings
 from raftmq.testing.sim.pairs.mirror import PREFIX, RenamingSource
 from raftmq.v1 import mirrors_pb2, transactions_pb2, types_pb2
-from tests.support.messages import message, says
 from tests.support.mirrored_copies import COPY, catch_up, differences, mirror, mirrored_topic, mirroring, mirroring_all
 from tests.support.mirrors import TOPIC, read, records_at, simulate, write
 
@@ -51,7 +50,7 @@ def test_mirrored_batch_with_offset_gaps_is_rejected_if_its_offset_deltas_are_in
 ) -> None:
     raw = types_pb2.RecordSet(records=[types_pb2.Record(offset_delta=delta) for delta in deltas]).SerializeToString()
     batch = types_pb2.RecordBatch(header=types_pb2.BatchHeader(count=3, raw_size=len(raw), flags=4), records=raw)
-    with pytest.raises(InvalidArgument, match=message("must-ascend", span=5)):
+    with pytest.raises(InvalidArgument, match="they must ascend to 5"):
         check_mirrored(batch, 6, 0, 1024)
 
 
@@ -95,7 +94,7 @@ def test_mirror_topic_accepts_writes_only_from_the_mirror_until_promoted_then_on
 
         fence = mirrors_pb2.FenceMirrorRequest(topic=COPY, partition=0)
         await destination.write(rpc_methods.FENCE_MIRROR, fence)
-        with pytest.raises(MirrorFenced, match=message("partition-no-longer-accepts-mirrored")):
+        with pytest.raises(MirrorFenced, match="no longer accepts mirrored records"):
             await destination.append(topic, 0, Append(3, 4), 4)
         await destination.promote(COPY)
         await write(client, b"own", topic=COPY)
@@ -173,7 +172,7 @@ def test_mirror_copies_or_reports_changed_offset_metadata(before: str, expected:
         assert (await client.groups.committed(PREFIX + "billing"))[COPY, 0].metadata == expected
         findings = findings_of(await describe_topics(Destination(client), [COPY]))
         assert (
-            any(one.kind == Kind.OFFSETS and says(one.text, "have-other-metadata-than-source") for one in findings)
+            any(one.kind == Kind.OFFSETS and "have other metadata than the source's" in one.text for one in findings)
             == is_listed
         )
 
@@ -278,7 +277,7 @@ def test_mirror_is_not_reported_as_caught_up_while_it_lacks_a_source_partition(m
 
 def test_mirror_creates_no_topic_in_a_cluster_that_predates_mirrors(monkeypatch: pytest.MonkeyPatch) -> None:
     async def scenario(client: Client) -> None:
-        with pytest.raises(MirrorError, match=message("does-not-support-mirrored-topics")):
+        with pytest.raises(MirrorError, match="does not support mirrored topics"):
             await mirrored_topic(client, records_at(0))
         assert not await client.admin.list_topics()
 
@@ -293,7 +292,7 @@ def test_mirror_stops_with_an_error_if_source_records_were_deleted_before_they_w
         await catch_up(client)
         await write(client, b"b", b"c")
         await client.admin.delete_records(TOPIC, {0: 2})
-        with pytest.raises(MirrorError, match=message("deleted-offsets", end=1, start=1)):
+        with pytest.raises(MirrorError, match="deleted offsets 1 to 1 before they were copied"):
             await mirror(client).run()
         await catch_up(client, skip_deleted=True)
         assert await read(client, COPY) == [(2, b"c")]
@@ -321,7 +320,7 @@ def test_running_mirror_stops_with_an_error_when_its_source_topic_is_recreated()
         await client.admin.delete_topic(TOPIC)
         await client.admin.create_topic(TOPIC, partitions=1)
         await write(client, b"other")
-        with pytest.raises(SourceChanged, match=message("source-of-topic-was-recreated")):
+        with pytest.raises(SourceChanged, match="was recreated, or is another cluster"):
             await running
         assert await read(client, COPY) == []
 
@@ -329,7 +328,8 @@ def test_running_mirror_stops_with_an_error_when_its_source_topic_is_recreated()
 
 
 @pytest.mark.parametrize(
-    ("written", "finding"), [(1, message("ends-at-offset", end=1)), (4, message("no-longer-has-record"))]
+    ("written", "finding"),
+    [(1, "was truncated: it ends at offset 1,"), (4, "no longer has the record that was copied")],
 )
 def test_mirror_detects_a_truncated_source_log_even_after_new_records_refilled_it(written: int, finding) -> None:
     async def scenario(client: Client) -> None:
@@ -370,9 +370,9 @@ def test_mirror_process_exits_once_its_topic_is_promoted_and_refuses_to_start_ag
         await asyncio.sleep(2)
         await Destination(client).promote(COPY)
         await running
-        with pytest.raises(MirrorError, match=message("nothing-to-copy")):
+        with pytest.raises(MirrorError, match="there is nothing to copy, because the selected topics already exist"):
             await mirror(client).run()
-        with pytest.raises(RaftmqError, match=message("topic-is-not-mirrored-may")):
+        with pytest.raises(RaftmqError, match="is not mirrored: it may have been promoted"):
             await describe_topics(Destination(client), [COPY])
 
     simulate(scenario)

@@ -10,7 +10,6 @@ from raftmq.server.definitions.rabbitmq.access_plan import access_plan_of
 from raftmq.server.definitions.rabbitmq.export_schema import Definitions
 from raftmq.server.definitions.rabbitmq.import_plan import Plan, Remarks, left_out_of_file, plan_of, plans_of
 from tests.rabbitmq.exports import SHOP, Part, binding, exchange, permission, policy, queue, user
-from tests.support.messages import message
 
 QUORUM = {"x-queue-type": "quorum"}
 
@@ -208,6 +207,6 @@ def test_amqp_url_is_parsed_with_defaults_and_percent_escapes() -> None:
 
 @pytest.mark.parametrize("url", ["old:5672", "http://old", "amqp://ann:hid/den@old", "amqp://a:12/den@old", "amqp://"])
 def test_error_for_an_invalid_amqp_url_does_not_show_the_password(url: str) -> None:
-    with pytest.raises(ValueError, match=message("must-have-form")) as refused:
+    with pytest.raises(ValueError, match=r"the URL must have the form .* in a password") as refused:
         Address.parse(url)
     assert "den" not in str(refused.value)

@@ -9,7 +9,6 @@ import pytest
 
 from raftmq.config import ClusterConfig, Limits, NodeEntry, Timeouts
 from raftmq.testing.cluster_launcher import HOST, configuration, free_ports
-from tests.support.messages import message
 
 
 def test_free_ports_are_different_and_are_not_given_twice() -> None:
@@ -23,7 +22,7 @@ def test_a_port_with_a_listener_is_not_free() -> None:
         taken.bind((HOST, 0))
         taken.listen()
         port = taken.getsockname()[1]
-        with pytest.raises(OSError, match=message("cannot-find-free-ports", count=1)):
+        with pytest.raises(OSError, match="cannot find 1 free ports"):
             free_ports(1, range(port, port + 1))
 
 

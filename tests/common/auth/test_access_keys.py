@@ -22,7 +22,6 @@ from raftmq.core.metadata.users import (
     withdraw_key,
 )
 from raftmq.errors import InvalidArgument, NotFound, Overloaded, PreconditionFailed, Unauthenticated, Unavailable
-from tests.support.messages import message
 
 HERE = "10.0.0.1"
 THERE = "10.0.0.2"
@@ -79,7 +78,7 @@ async def test_access_key_authenticates_its_user_until_the_key_is_revoked(keyed:
     new = await keyed.add()
     assert re.fullmatch(r"[A-Z2-7]{20} [A-Z2-7]{40}", " ".join(old))
     assert (await keyed.user(*old), await keyed.user(*new)) == ("billing", "billing")
-    with pytest.raises(Unauthenticated, match=message("signature-does-not-match-request")):
+    with pytest.raises(Unauthenticated, match="the signature does not match the request"):
         await keyed.user(old[0], new[1])
     keyed.apply(*withdraw_key(keyed.image, old[0]))
     with pytest.raises(UnknownKey):
@@ -113,7 +112,7 @@ async def test_access_key_secret_is_not_stored_in_metadata_and_cannot_be_verifie
     assert not any(secret in stored for secret in (key[1].encode(), seed, seed.hex().encode()))
     assert feature_gates.needed_for(keyed.log[0]) == feature_gates.needed_for(*withdraw_key(keyed.image, key[0])) == 12
     keyed.write(new_seed())
-    with pytest.raises(Unavailable, match=message("this-node-lacks-seed-master")):
+    with pytest.raises(Unavailable, match="this node lacks the seed"):
         await keyed.user(*key)
 
 
@@ -139,7 +138,7 @@ async def test_access_key_creation_fails_without_a_master_seed_file_or_beyond_th
         await keyed.add("*")
     for _ in range(KEYS_OF_USER_MAX):
         await keyed.add()
-    with pytest.raises(PreconditionFailed, match=message("has-reached-limit-of-access")):
+    with pytest.raises(PreconditionFailed, match="access keys: revoke one first"):
         await keyed.add()
     keyed.file.unlink()
     with pytest.raises(PreconditionFailed, match="raftmq certs create"):

@@ -25,7 +25,6 @@ from raftmq.core.metadata import acls
 from raftmq.core.metadata.acls import RulesSet, add_rules, remove_rules
 from raftmq.core.metadata.image import MetadataImage
 from raftmq.errors import InvalidArgument, PreconditionFailed
-from tests.support.messages import message
 from tests.support.rpc import METHODS
 
 READ, WRITE, CREATE, DESCRIBE = (
@@ -105,7 +104,7 @@ def test_acl_rule_limit_rejects_new_rules_but_not_changes(monkeypatch: pytest.Mo
     monkeypatch.setattr(acls, "RULES_MAX", 2)
     image = image_of(Rule("a", TOPIC, "a", READ), Rule("b", TOPIC, "a", READ))
     assert add_rules(image, [Rule("a", TOPIC, "a", WRITE)])
-    with pytest.raises(PreconditionFailed, match=message("cluster-has-acl-rules", count=2)):
+    with pytest.raises(PreconditionFailed, match="the cluster has 2 ACL rules"):
         add_rules(image, [Rule("a", TOPIC, "b", WRITE)])
 
 

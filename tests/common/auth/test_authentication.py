@@ -17,7 +17,6 @@ from raftmq.common.auth.sessions import COOKIE_LIFETIME_S, LIFETIME_S, PROVEN_S,
 from raftmq.core.metadata.image import MetadataImage
 from raftmq.core.metadata.users import UserEvent, delete_user, end_session, set_user
 from raftmq.errors import NotReady, Overloaded, Unauthenticated
-from tests.support.messages import message
 
 pytestmark = pytest.mark.extended
 
@@ -76,20 +75,20 @@ async def test_login_token_is_valid_on_every_node_until_the_users_password_chang
     cluster.apply(set_user(cluster.image, "billing", OTHER, b"", is_known=True))
     for node in (first, cluster.node()):
         assert node.recall(session) is None
-        with pytest.raises(Unauthenticated, match=message("changed-their-password")):
+        with pytest.raises(Unauthenticated, match="the session has ended: its user has logged out"):
             await name(node, session)
 
 
 async def test_plain_password_login_needs_tls_and_its_token_is_revoked_by_a_password_change(cluster: Cluster) -> None:
     node = cluster.node()
-    with pytest.raises(Unauthenticated, match=message("over-tls-only")):
+    with pytest.raises(Unauthenticated, match="a password is accepted over TLS only"):
         await node.sign_in_by_password(b"billing:right", HERE, is_encrypted=False)
-    with pytest.raises(Unauthenticated, match=message("name-or-password-is-wrong")):
+    with pytest.raises(Unauthenticated, match="the name or the password is wrong"):
         await node.sign_in_by_password(b"billing:other", HERE, is_encrypted=True)
     session = f"Bearer {(await node.sign_in_by_password(b'billing:right', HERE, is_encrypted=True)).token}"
     assert await name(cluster.node(), session) == "billing"
     cluster.apply(set_user(cluster.image, "billing", OTHER, b"", is_known=True))
-    with pytest.raises(Unauthenticated, match=message("changed-their-password")):
+    with pytest.raises(Unauthenticated, match="the session has ended: its user has logged out"):
         await name(node, session)
 
 
@@ -97,7 +96,7 @@ async def test_login_token_of_a_deleted_user_stays_invalid_if_the_user_name_is_r
     node = cluster.node()
     session = await sign_in(node)
     cluster.apply(delete_user(cluster.image, "billing"))
-    with pytest.raises(Unauthenticated, match=message("changed-their-password")):
+    with pytest.raises(Unauthenticated, match="the session has ended: its user has logged out"):
         await name(node, session)
     cluster.apply(set_user(cluster.image, "billing", OTHER, b""))
     with pytest.raises(Unauthenticated):
@@ -114,7 +113,7 @@ async def test_logout_revokes_that_login_token_on_every_node_and_keeps_the_users
     session = node.session(first.removeprefix("Bearer "))
     cluster.apply(end_session(cluster.image, session.name, session.expires_s, int(cluster.now)))
     for one in (node, other, cluster.node()):
-        with pytest.raises(Unauthenticated, match=message("changed-their-password")):
+        with pytest.raises(Unauthenticated, match="the session has ended: its user has logged out"):
             await name(one, first)
         assert await name(one, second) == "billing"
 
@@ -149,7 +148,7 @@ async def test_login_token_is_rejected_as_expired_after_its_lifetime(cluster: Cl
     assert await name(node, session) == "billing"
     cluster.now += 1
     assert node.recall(session) is None
-    with pytest.raises(Unauthenticated, match=message("session-has-expired-sign")):
+    with pytest.raises(Unauthenticated, match="the session has expired"):
         await name(node, session)
 
 
@@ -186,7 +185,7 @@ async def test_repeated_basic_auth_password_is_hashed_only_once(
     assert "right" not in repr(node._known) + str(node._known.keys())
     assert basic("billing:right") not in node._known
     cluster.apply(set_user(cluster.image, "billing", OTHER, b"", is_known=True))
-    with pytest.raises(Unauthenticated, match=message("name-or-password-is-wrong")):
+    with pytest.raises(Unauthenticated, match="the name or the password is wrong"):
         await name(node, basic("billing:right"))
 
 
@@ -221,7 +220,7 @@ async def test_repeating_one_wrong_password_does_not_lock_the_user_out(cluster: 
     """A browser does this, and so does a job whose password was changed."""
     node = cluster.node()
     for _ in range(100):
-        with pytest.raises(Unauthenticated, match=message("name-or-password-is-wrong")):
+        with pytest.raises(Unauthenticated, match="the name or the password is wrong"):
             await name(node, basic("billing:other"))
     assert await name(node, basic("billing:right")) == "billing"
     cluster.apply(set_user(cluster.image, "billing", OTHER, b"", is_known=True))

@@ -14,7 +14,6 @@ from raftmq.common.auth.certificate_login import check_assertion, make_assertion
 from raftmq.common.tls.certificate_authority import Authority, Use
 from raftmq.common.tls.pem import Pems
 from raftmq.errors import Unauthenticated
-from tests.support.messages import message
 
 AUTHORITY = Authority.create("demo")
 PEMS = AUTHORITY.issue("billing", (), Use.CLIENT)
@@ -71,5 +70,5 @@ def test_certificate_signed_by_a_client_certificate_is_rejected() -> None:
     key = serialization.load_pem_private_key(PEMS.key, None)
     forged = Authority(own, key).issue("admin", (), Use.CLIENT)  # type: ignore[arg-type]
     chained = replace(forged, certificate=forged.certificate + PEMS.certificate)
-    with pytest.raises(Unauthenticated, match=message("certificate-is-not-signed")):
+    with pytest.raises(Unauthenticated, match="not signed by an authority that the cluster trusts"):
         check_assertion(make_assertion(chained, "c"), PEMS.roots, "c")

@@ -20,7 +20,6 @@ from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
 from raftmq.common.auth.jwt_tokens import RETRY_S, TokenVerifier, read_keys
 from raftmq.common.auth.token_identity import Issuer
 from raftmq.errors import Unauthenticated, Unavailable
-from tests.support.messages import message
 from tests.support.openid import server_context, trusted_certificate
 
 ISSUER = "https://issuer.test/"
@@ -72,7 +71,7 @@ async def test_jwt_is_verified_with_the_keys_and_user_prefix_configured_for_its_
     verifier = TokenVerifier(Issuer(ISSUER, name, tmp_path / name, prefix=f"{name}:") for name in ("shop", "billing"))
     assert (await verifier.verify(token(aud="shop", sub="a"))).name == "shop:a"
     assert (await verifier.verify(token(ED, "EdDSA", aud=["billing", "shop"], sub="a"))).name == "billing:a"
-    with pytest.raises(Unauthenticated, match=message("token-is-not-signed")):
+    with pytest.raises(Unauthenticated, match="not signed by a key of its issuer"):
         await verifier.verify(token(aud="billing"))
 
 
@@ -109,18 +108,18 @@ def _text(part: object) -> str:
 @pytest.mark.parametrize(
     "changes, reason",
     [
-        ({"exp": 1_000_000_000}, message("token-has-expired-get-new")),
+        ({"exp": 1_000_000_000}, "the token has expired"),
         ({"exp": None}, '"exp"'),
-        ({"sub": None}, message("token-has-no-name-claim")),
-        ({"sub": ""}, message("not-valid-user-name")),
-        ({"aud": "other"}, message("token-is-meant-for-another")),
+        ({"sub": None}, "the token has no claim"),
+        ({"sub": ""}, "is not a valid user name"),
+        ({"aud": "other"}, "meant for another audience"),
         ({"aud": None}, '"aud"'),
-        ({"iss": "https://other.test/"}, message("token-issuer-is-not-one")),
-        ({"iss": None}, message("token-issuer-is-not-one")),
+        ({"iss": "https://other.test/"}, "issuer is not one that this cluster accepts"),
+        ({"iss": None}, "issuer is not one that this cluster accepts"),
         ({"nbf": 4_000_000_000}, "not yet valid"),
-        ({"key": ec.generate_private_key(ec.SECP256R1())}, message("token-is-not-signed")),
-        ({"key": pem(EC).hex(), "algorithm": "HS256"}, message("token-is-not-signed")),
-        ({"key": None, "algorithm": "none"}, message("token-is-not-signed")),
+        ({"key": ec.generate_private_key(ec.SECP256R1())}, "not signed by a key of its issuer"),
+        ({"key": pem(EC).hex(), "algorithm": "HS256"}, "not signed by a key of its issuer"),
+        ({"key": None, "algorithm": "none"}, "not signed by a key of its issuer"),
     ],
 )
 async def test_jwt_with_invalid_claims_or_signature_is_rejected(
@@ -166,7 +165,8 @@ async def test_jwt_issuer_keys_are_reloaded_and_the_last_good_keys_are_kept_if_t
     file.write_bytes(key_set(a=EC, b=ED))
     now[0] += RETRY_S
     assert (await verifier.verify(token(ED, "EdDSA", kid="b"))).name == "billing"
-    with pytest.raises(Unauthenticated, match=message("token-is-not-signed")):  # that key's id with another's signature
+    # The token has that key's id, but another key's signature.
+    with pytest.raises(Unauthenticated, match="not signed by a key of its issuer"):
         await verifier.verify(token(EC, kid="b"))
 
 
@@ -210,7 +210,7 @@ async def test_jwt_issuer_keys_are_fetched_over_https_without_following_redirect
     assert (await verifier.verify(token(kid="a"))).name == "billing"
     with pytest.raises(OSError, match="302"):
         read_keys(f"{address}/moved")
-    with pytest.raises(OSError, match=message("node-sends-no-credentials-there")):
+    with pytest.raises(OSError, match="the node sends no credentials there"):
         read_keys(f"{address}/closed")
     with pytest.raises(ValueError, match="https"):
         read_keys(f"http://localhost:{issuer.server_port}/keys")

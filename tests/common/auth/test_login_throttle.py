@@ -4,7 +4,6 @@ import pytest
 
 from raftmq.common.auth.login_throttle import GuessLimits, network_of
 from raftmq.errors import Overloaded
-from tests.support.messages import message
 
 
 class Guesses:
@@ -39,7 +38,7 @@ def test_password_guessing_from_many_addresses_throttles_all_but_the_users_known
     assert sum(guesses.fail("billing", f"10.0.{n // 250}.{n % 250}") for n in range(1000)) == 50
     guesses.limits.check("billing", "10.9.9.9")
     guesses.limits.check("other", "10.8.8.8")
-    with pytest.raises(Overloaded, match=message("too-many-failed-logins-try", wait_s=1)):
+    with pytest.raises(Overloaded, match="too many failed logins: try again in 1 s"):
         guesses.limits.check("billing", "10.8.8.8")
     guesses.now += 0.5
     guesses.limits.check("billing", "10.8.8.8")

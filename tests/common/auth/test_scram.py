@@ -18,7 +18,6 @@ from raftmq.common.auth.scram import (
     make_verifiers,
     matches,
 )
-from tests.support.messages import message
 
 SALT = base64.b64decode("W22ZaJ0SNY7soEsUEjb6gQ==")
 CLIENT_NONCE = "rOprNGfwEbeRWgbNEkqO"
@@ -80,7 +79,7 @@ def test_scram_client_rejects_a_wrong_server_signature() -> None:
     client = ClientExchange("SCRAM-SHA-256", "billing", "right")
     impostor = ServerExchange("SCRAM-SHA-256", client.first())
     client.proof(impostor.challenge(make_verifier("SCRAM-SHA-256", "guessed")))
-    with pytest.raises(ScramError, match=message("may-be-impostor")):
+    with pytest.raises(ScramError, match="the server's signature is invalid"):
         client.finish(b"v=" + base64.b64encode(bytes(32)))
 
 

@@ -21,7 +21,6 @@ from raftmq.common.tls.client import Credentials
 from raftmq.common.tls.node_credentials import NodeTls, read_files
 from raftmq.common.tls.pem import CertificateError, Pems
 from raftmq.config.certificates import write
-from tests.support.messages import message, says
 
 from .files import CLUSTER, node_pems, write_client, write_node
 
@@ -38,8 +37,8 @@ def test_parsed_certificate_has_its_subject_usage_and_validity(authority: Author
     )  # fmt: skip
     assert node_name(7, CLUSTER) in found.names
     assert found.problem() == ""
-    assert says(found.problem(found.not_after + dt.timedelta(minutes=1)), "expired-on-utc")
-    assert says(found.problem(found.not_before - dt.timedelta(minutes=1)), "not-valid-before")
+    assert "it expired on" in found.problem(found.not_after + dt.timedelta(minutes=1))
+    assert "it is not valid before" in found.problem(found.not_before - dt.timedelta(minutes=1))
 
 
 def test_loading_a_ca_bundle_selects_the_certificate_that_matches_the_ca_private_key(
@@ -51,7 +50,7 @@ def test_loading_a_ca_bundle_selects_the_certificate_that_matches_the_ca_private
     loaded = Authority.load(tmp_path / "ca.pem", tmp_path / "ca.key")
     assert loaded.certificate == authority.certificate
     (tmp_path / "ca.pem").write_bytes(other.certificate)
-    with pytest.raises(CertificateError, match=message("none-of-certificates")):
+    with pytest.raises(CertificateError, match=r"none of the certificates in .* belongs to the key"):
         Authority.load(tmp_path / "ca.pem", tmp_path / "ca.key")
 
 
@@ -80,15 +79,15 @@ def test_key_and_certificate_errors_name_the_file(authority: Authority) -> None:
 def test_node_rejects_a_certificate_for_another_node_or_cluster(authority: Authority, tmp_path: Path) -> None:
     files = write_node(tmp_path, node_pems(authority, 2))
     assert NodeTls(files, 2, CLUSTER).version == 1
-    with pytest.raises(CertificateError, match=message("not-for-node", node=1)):
+    with pytest.raises(CertificateError, match="is not for node 1: it must be issued"):
         NodeTls(files, 1, CLUSTER)
-    with pytest.raises(CertificateError, match=message("not-for-node", node=2)):
+    with pytest.raises(CertificateError, match="is not for node 2: it must be issued"):
         NodeTls(files, 2, "another-cluster")
 
 
 def test_a_node_cannot_use_a_clients_certificate(authority: Authority, tmp_path: Path) -> None:
     files = write_node(tmp_path, authority.issue("node 1", (node_name(1, CLUSTER),), Use.CLIENT))
-    with pytest.raises(CertificateError, match=message("serverauth-and-clientauth")):
+    with pytest.raises(CertificateError, match="must be valid for both servers and clients"):
         read_files(files)
 
 
@@ -168,9 +167,9 @@ def test_client_tls_credentials_load_from_a_bundle_or_separate_files(authority: 
     assert whole.roots == authority.certificate
     assert Credentials(Tls(ca=tmp_path / "ca.pem", certificate=bundle)).pems.roots == authority.certificate
     assert Credentials(tmp_path / "ca.pem").pems == Pems(authority.certificate), "a file without a key: whom to trust"
-    with pytest.raises(CertificateError, match=message("pem-file-cannot-be-read", path="nowhere.pem")):
+    with pytest.raises(CertificateError, match=r"nowhere\.pem cannot be read"):
         Credentials(tmp_path / "nowhere.pem")
-    with pytest.raises(CertificateError, match=message("client-key-was-given-without")):
+    with pytest.raises(CertificateError, match="key was given without its certificate"):
         Credentials(Tls(key=bundle))
 
 

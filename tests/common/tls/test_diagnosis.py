@@ -18,7 +18,6 @@ import raftmq
 from raftmq.common.tls.certificate_authority import Authority, Use
 from raftmq.common.tls.diagnosis import obstacle
 from raftmq.errors import TlsFailed, WrongPort
-from tests.support.messages import message
 
 from .files import write_client
 
@@ -87,7 +86,7 @@ async def test_port_that_closes_silently_is_not_diagnosed_as_the_wrong_port() ->
 @pytest.mark.parametrize(
     "credentials, reason",
     [
-        (None, message("does-not-speak-tls-at-this")),
+        (None, "does not speak TLS at this port"),
         (_serving(("127.0.0.1",), days=-0.01), "certificate has expired"),
         (_serving(("elsewhere.test",)), "not valid for '127.0.0.1'"),
     ],

@@ -27,7 +27,6 @@ from tests import states
 from tests.core.consumer_groups.build import GROUP, ORDERS, Log, joining, key
 from tests.node.coordinator.fakes import entry
 from tests.support.consumer_groups.groups_machine import commit
-from tests.support.messages import message
 
 
 def test_group_member_can_commit_a_lower_offset_only_if_the_rewind_flag_is_set() -> None:
@@ -316,7 +315,7 @@ def test_undecodable_consumer_group_raft_entry_raises_and_leaves_the_state_uncha
     before = log.machine.all_rows()
     with pytest.raises(PoisonEntry):
         log.machine.apply(entry(log.machine, body, tick=log.tick))
-    with pytest.raises(PoisonEntry, match=message("command-of-version-but-this", version=UNKNOWN_VERSION)):
+    with pytest.raises(PoisonEntry, match=f"a command of version {UNKNOWN_VERSION}, but this node supports only"):
         log.machine.apply(
             entry(log.machine, commands.encode(Trim(LogIndex(1))), tick=log.tick, version=UNKNOWN_VERSION)
         )

@@ -10,7 +10,7 @@ import pytest
 from raftmq.core.exchanges import Router
 from raftmq.core.metadata.exchanges import Binding, ExchangeKind, ExchangeRecord, check_binding
 from raftmq.errors import InvalidArgument
-from tests.support.messages import field
+from tests.support.errors import field
 
 pytestmark = pytest.mark.extended
 

@@ -10,7 +10,6 @@ from raftmq.core.exchanges import Router, Step
 from raftmq.core.exchanges.matching import Matcher
 from raftmq.core.metadata.exchanges import SNS, Binding, ExchangeKind, ExchangeRecord
 from raftmq.errors import PreconditionFailed, UnknownExchange
-from tests.support.messages import message
 
 FANOUT = ExchangeKind.FANOUT
 TOPIC = ExchangeKind.TOPIC
@@ -150,5 +149,5 @@ def test_publish_from_another_protocol_is_rejected_if_it_would_reach_an_sns_subs
     assert routing.route("in", "").unless_refused().topics == ("x",)
     refused = routing.route("in", "orders")
     assert (refused.topics, len(refused.steps[1].bindings)) == ((), 2)
-    with pytest.raises(PreconditionFailed, match=message("publish-by-sns")):
+    with pytest.raises(PreconditionFailed, match="routes to an SNS subscription with a filter"):
         refused.unless_refused()

@@ -11,7 +11,6 @@ from raftmq.core.metadata.events import MoveBegun
 from raftmq.core.metadata.image import MetadataImage, OperationRecord, PartitionRecord
 from raftmq.core.metadata.topics import CreateTopic
 from raftmq.errors import PreconditionFailed
-from tests.support.messages import message
 from tests.support.metadata.decisions import POLICY, cluster, registration, replayed
 
 SOURCE = NodeId(1)
@@ -61,7 +60,7 @@ def test_node_decommission_waits_for_an_incoming_replica_move_then_moves_that_re
 def test_a_node_is_not_removed_while_a_replica_is_being_moved_to_it(moving: MetadataImage) -> None:
     image = drained(moving)
     image = replayed(image, cluster_operations.ended(image, draining(image).id, 3))
-    with pytest.raises(PreconditionFailed, match=message("holds-or-is-receiving")):
+    with pytest.raises(PreconditionFailed, match="holds or is receiving"):
         cluster_operations.remove_node(image, TARGET, 4)
     image = replayed(image, cluster_operations.abandoned(image, partition(image).group))
     assert cluster_operations.remove_node(image, TARGET, 5)

@@ -59,7 +59,6 @@ from raftmq.core.metadata.users import (
 from raftmq.core.records.state_machine import PoisonEntry
 from raftmq.internal.v1 import storage_pb2
 from raftmq.settings import TopicSettings
-from tests.support.messages import message
 
 nodes = st.integers(1, 2**31 - 1).map(NodeId)
 replicas = st.builds(ReplicaId, nodes, st.integers(1, 2**63 - 1).map(StoreId))
@@ -231,7 +230,7 @@ def test_metadata_event_encoding_is_unchanged(event: Event, body: str) -> None:
 
 @pytest.mark.parametrize("version", [0, VERSION + 1])
 def test_decoding_a_metadata_event_of_an_unknown_version_raises_a_fatal_error(version: int) -> None:
-    with pytest.raises(PoisonEntry, match=message("metadata-events-have-version", version=version)):
+    with pytest.raises(PoisonEntry, match=f"the metadata events have version {version},"):
         decode(encode([TopicDeleted(1)]), version)
 
 

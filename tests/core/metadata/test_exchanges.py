@@ -36,7 +36,6 @@ from raftmq.errors import (
     UnknownExchange,
     UnknownTopic,
 )
-from tests.support.messages import says
 from tests.support.metadata.image import created, image_of
 
 DIRECT, FANOUT, TOPIC, HEADERS, _ = ExchangeKind
@@ -186,7 +185,7 @@ def test_exchange_referenced_by_other_exchanges_is_deleted_only_with_force() -> 
     assert (type(refused), refused.field) == (PreconditionFailed, "name")
     assert "direct, topic" in refused.message
     hidden = rejection(lambda: delete_exchange(image, "spare", names=lambda _: False))
-    assert says(hidden.message, "use-as-their-alternate-unbind", shown="2 more"), (
+    assert "as their alternate: 2 more. Unbind" in hidden.message, (
         "a caller who may not see the exchanges gets none of their names"
     )
     decided = delete_exchange(image, "spare", force=True)

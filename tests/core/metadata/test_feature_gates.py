@@ -28,7 +28,6 @@ from raftmq.core.metadata.quota import ClientQuotaDeleted
 from raftmq.core.records.state_machine import TopicKind
 from raftmq.errors import ClusterTooOld, NotReady
 from raftmq.settings import QueueSettings, TopicSettings
-from tests.support.messages import message
 from tests.support.metadata.decisions import registration, replayed, replica
 
 MEMBERS = [replica(1), replica(2)]
@@ -84,7 +83,7 @@ def test_using_a_feature_that_all_nodes_support_first_raises_the_cluster_version
 
 
 def test_cluster_too_old_error_names_the_outdated_nodes() -> None:
-    with pytest.raises(ClusterTooOld, match=message("node-does-not-support-upgrade-first", nodes="2, 3")) as refused:
+    with pytest.raises(ClusterTooOld, match="which node 2, 3 does not support") as refused:
         feature_gates.allowed(nodes(2, 1, 1), MEMBERS, [EXCHANGE])
     assert refused.value.metadata == {"nodes": "2, 3", "needed_version": "2", "cluster_version": "1"}
     assert not refused.value.retriable
@@ -92,7 +91,7 @@ def test_cluster_too_old_error_names_the_outdated_nodes() -> None:
 
 
 def test_version_gated_feature_raises_not_ready_until_every_member_node_has_registered() -> None:
-    with pytest.raises(NotReady, match=message("node-has-yet-to-register", nodes=2)):
+    with pytest.raises(NotReady, match="node 2 has yet to register"):
         feature_gates.allowed(nodes(2), MEMBERS, [EXCHANGE])
     assert not feature_gates.common(nodes(2), MEMBERS)
 
@@ -140,7 +139,7 @@ def test_cluster_version_is_not_auto_raised_while_a_node_opts_out_or_is_offline(
 def test_feature_of_a_newer_cluster_version_is_rejected_while_a_downgrade_is_still_allowed() -> None:
     upgraded = nodes(6, 6).replay(ClusterVersionRaised(4))
     limited = QueueGroupSet(1, 1, "workers", QueueSettings(max_depth_records=1))
-    with pytest.raises(ClusterTooOld, match=message("stays-at-for-now-raftmq-cluster", cluster_version=4)):
+    with pytest.raises(ClusterTooOld, match="The cluster stays at 4 for now"):
         feature_gates.allowed(upgraded, MEMBERS, [limited])
     assert feature_gates.allowed(upgraded, MEMBERS, [EXCHANGE]) == [EXCHANGE]
 
@@ -149,7 +148,7 @@ def test_operator_cannot_raise_the_cluster_version_beyond_node_support() -> None
     upgraded = nodes(6, 6).replay(ClusterVersionRaised(5))
     assert feature_gates.raised_to(6, upgraded, MEMBERS) == [ClusterVersionRaised(6)]
     assert feature_gates.raised_to(5, upgraded, MEMBERS) == []
-    with pytest.raises(ClusterTooOld, match=message("node-does-not-support-upgrade-first", nodes="1, 2")):
+    with pytest.raises(ClusterTooOld, match="which node 1, 2 does not support"):
         feature_gates.raised_to(7, upgraded, MEMBERS)
 
 
@@ -185,7 +184,7 @@ def test_cluster_version_is_not_raised_until_a_node_with_a_replaced_disk_registe
     image = nodes(3, 3, 3).replay(started(OperationKind.REPAIR_NODE, 3, NEW_DISK))
     assert not feature_gates.common(image, MEMBERS)
     assert feature_gates.standing(image, MEMBERS) == VersionStatus(1, 3, (), (NodeId(3),))
-    with pytest.raises(NotReady, match=message("node-has-yet-to-register", nodes=3)):
+    with pytest.raises(NotReady, match="node 3 has yet to register"):
         feature_gates.allowed(image, MEMBERS, [EXCHANGE])
     image = image.replay(registration(3, id=NEW_DISK, max_cluster_version=2))
     assert feature_gates.common(image, MEMBERS) == 2

@@ -21,7 +21,6 @@ from raftmq.core.metadata.topics import AlterTopic, CreateTopic
 from raftmq.core.raft.types import Membership
 from raftmq.core.records.state_machine import TopicKind
 from raftmq.errors import ClusterTooOld, InvalidArgument, NotEnoughReplicas, NotReady, PreconditionFailed
-from tests.support.messages import message
 from tests.support.metadata.balance_plan import healthy, topic
 from tests.support.metadata.decisions import POLICY, registration, replayed, replica
 
@@ -136,7 +135,7 @@ def test_topic_creation_on_three_hosts_succeeds_with_one_host_offline_and_fails_
 
 
 def test_replication_factor_3_is_rejected_on_two_hosts_with_several_broker_processes_each() -> None:
-    with pytest.raises(PreconditionFailed, match=message("only-are-registered", hosts=2)):
+    with pytest.raises(PreconditionFailed, match="only 2 are registered and not drained"):
         create(cluster(4, 4), CreateTopic("t", 1, 3))
 
 
@@ -148,10 +147,10 @@ def test_topics_that_request_the_same_leader_host_spread_their_leaders_over_its_
 
 
 def test_manual_replica_assignment_or_move_that_puts_two_replicas_on_one_host_is_rejected() -> None:
-    with pytest.raises(InvalidArgument, match=message("must-be-on-different-hosts")):
+    with pytest.raises(InvalidArgument, match="include two processes of one host"):
         create(cluster(2, 2, 2), CreateTopic("t", 1, assignments=[[1, 1001, 2]]))
     image = create(cluster(2, 2, 2), CreateTopic("t", 1, assignments=[[1, 1002, 3]]))
-    with pytest.raises(PreconditionFailed, match=message("node-shares-host-with-node", target=2, neighbour=1002)):
+    with pytest.raises(PreconditionFailed, match="node 2 shares its host with node 1002,"):
         cluster_operations.move_replica(image, "t", 0, NodeId(1), NodeId(2), healthy(image), 0)
     assert cluster_operations.move_replica(image, "t", 0, NodeId(1), NodeId(1001), healthy(image), 0)
 
@@ -160,19 +159,19 @@ def test_decommissioning_readding_or_removing_a_host_applies_to_all_its_broker_p
     image = drained(create(cluster(2, 2, 2, 2), CreateTopic("t", 8)), 4).replay(process(2004))
     assert {node for node, known in image.nodes.items() if known.leaving} == {4, 1004, 2004}
     assert not image.loads.keys() & {4, 1004}
-    with pytest.raises(PreconditionFailed, match=message("must-be-added-first")):
+    with pytest.raises(PreconditionFailed, match="is drained and must be added first"):
         cluster_operations.add_node(image, NodeId(1004), replica(1004), "peer", 1, 0)
     returned = replayed(image, cluster_operations.add_node(image, NodeId(4), replica(4), "peer", 1, 0))
     assert not any(known.leaving for known in returned.nodes.values())
     removed = replayed(image, cluster_operations.remove_node(image, NodeId(4), 0))
     assert removed.removed == {replica(4), replica(1004), replica(2004)}
-    with pytest.raises(PreconditionFailed, match=message("node-must-be-main-node", parent=4)):
+    with pytest.raises(PreconditionFailed, match="node 4 must be the main node of a host"):
         nodes.register_node(replayed(removed, cluster_operations.ended(removed, 2, 0)), process(3004))
 
 
 def test_three_host_cluster_can_decommission_a_single_broker_process_but_not_a_whole_host() -> None:
     image = create(cluster(2, 2, 2), CreateTopic("t", 4))
-    with pytest.raises(PreconditionFailed, match=message("only-nodes-would-remain", staying=2)):
+    with pytest.raises(PreconditionFailed, match="only 2 nodes would remain, but the controller quorum"):
         drained(image, 1)
     assert drained(image, 1001).loads[NodeId(1)].replicas == 4
 
@@ -208,7 +207,7 @@ def test_controller_quorum_plan_picks_at_most_one_voter_per_multi_process_host(
 
 
 def test_extra_broker_process_cannot_register_before_its_parent_node_or_change_its_parent() -> None:
-    with pytest.raises(NotReady, match=message("node-must-register-before", parent=2)):
+    with pytest.raises(NotReady, match="node 2 must register before node"):
         nodes.register_node(cluster(1), process(1002))
     with pytest.raises(PreconditionFailed, match="must stay a process of node 1"):
         nodes.register_node(cluster(2), replace(process(1001), parent=NodeId(0)))

@@ -16,7 +16,6 @@ from raftmq.common.ids import NodeId, ReplicaId, StoreId
 from raftmq.core.metadata.image import Load
 from raftmq.core.metadata.placement import Assignment, Candidate, led_by, place
 from raftmq.errors import NotEnoughReplicas
-from tests.support.messages import message
 
 pytestmark = pytest.mark.extended
 
@@ -77,7 +76,7 @@ def test_placement_skips_fenced_nodes() -> None:
 def test_placement_with_too_few_live_nodes_fails_naming_the_fenced_ones() -> None:
     with pytest.raises(
         NotEnoughReplicas,
-        match=message("factor-of-there-are-only", replication_factor=3, live="2 (nodes [2, 3] are down)"),
+        match=r"replication factor of 3 needs that many live nodes, but there are only 2 \(nodes \[2, 3\] are down\)",
     ):
         place([node(1), node(3, fenced=True), node(2, fenced=True), node(4)], 1, 3, {})
     with pytest.raises(NotEnoughReplicas, match=r"there are only 0$"):

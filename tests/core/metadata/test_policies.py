@@ -24,7 +24,6 @@ from raftmq.node.broker.security import destructive_requests
 from raftmq.protocols.amqp.declarations import Declaration, group_settings
 from raftmq.settings import QueueSettings, TopicSettings
 from raftmq.v1 import admin_pb2, queue_pb2
-from tests.support.messages import message
 from tests.support.metadata.decisions import replayed
 from tests.support.metadata.image import created, image_of
 
@@ -168,12 +167,15 @@ def test_request_that_pins_a_policys_ttl_or_exposes_a_queue_to_expiry_is_classif
 @pytest.mark.parametrize(
     "definition, cause",
     [
-        ({"dead-letter-exchange": ""}, message("policy-that-dead-letters")),
-        ({"dead-letter-exchange": "amq.default", "dead-letter-routing-key": ""}, message("policy-that-dead-letters")),
-        ({"dead-letter-exchange": "__private"}, message("name-is-reserved-for-raftmq")),
-        ({"max-length": True}, message("must-be-integer-between")),
-        ({"overflow": []}, message("must-be-one")),
-        ({"federation-upstream-set": "all"}, message("not-supported-key-must")),
+        ({"dead-letter-exchange": ""}, "dead-letters to the default exchange must have"),
+        (
+            {"dead-letter-exchange": "amq.default", "dead-letter-routing-key": ""},
+            "dead-letters to the default exchange must have",
+        ),
+        ({"dead-letter-exchange": "__private"}, "is reserved for raftmq's internal use"),
+        ({"max-length": True}, "must be an integer between"),
+        ({"overflow": []}, "must be one of"),
+        ({"federation-upstream-set": "all"}, "a key must be one of"),
     ],
 )
 def test_invalid_policy_definitions_are_rejected(definition: dict[str, Any], cause) -> None:

@@ -28,7 +28,6 @@ from raftmq.core.records.state_machine import PoisonEntry
 from raftmq.errors import InvalidArgument, PreconditionFailed, UnexpectedVersion, UnknownQueueGroup, UnknownTopic
 from raftmq.internal.v1 import storage_pb2
 from raftmq.settings import LEASE_MS_MAX, LEASE_MS_MIN, QueueSettings, TopicSettings
-from tests.support.messages import message
 
 TOPIC = 7
 SETTINGS = QueueSettings()
@@ -147,7 +146,7 @@ def test_cycle_of_dead_letter_topics_is_rejected() -> None:
     route("orders", "failed")
     route("failed", "hopeless")
     for topic, to in (("hopeless", "orders"), ("failed", "orders")):
-        with pytest.raises(InvalidArgument, match=message("dead-letter-topics-would-form")) as refused:
+        with pytest.raises(InvalidArgument, match="would form a cycle back to this topic") as refused:
             route(topic, to)
         assert refused.value.field == "settings.dead_letter_topic"
     route("orders", "hopeless")
@@ -207,5 +206,5 @@ def test_queue_group_settings_round_trip(settings: QueueSettings) -> None:
 def test_decoding_a_queue_group_event_with_an_unknown_enum_value_raises_a_fatal_error(field: str) -> None:
     record = storage_pb2.MetadataRecord.FromString(encode([QueueGroupSet(1, TOPIC, "workers", SETTINGS)]))
     setattr(record.events[0].queue_group_set, field, 99)
-    with pytest.raises(PoisonEntry, match=message("has-setting-that-this-release-does", owner="a queue group")):
+    with pytest.raises(PoisonEntry, match="a queue group has a setting that this release does not support"):
         decode(record.SerializeToString(), VERSION)

@@ -34,7 +34,6 @@ from raftmq.core.metadata.virtual_hosts import VirtualHostCreated, VirtualHostDe
 from raftmq.core.raft.types import EntryKind
 from raftmq.core.records.state_machine import CorruptState, PoisonEntry, StateKind
 from raftmq.settings import QueueSettings, TopicSettings
-from tests.support.messages import message
 from tests.support.metadata.image import created, registered, replica
 from tests.support.metadata.metadata_machine import entry
 from tests.support.metadata.rows import FIRST, HISTORY, RAISED
@@ -208,7 +207,7 @@ def test_deleted_topic_leaves_no_keys_in_the_stored_metadata_snapshot() -> None:
 def test_metadata_log_is_neither_snapshotted_nor_truncated_until_the_cluster_version_allows_it() -> None:
     node = after([events.ClusterVersionRaised(METADATA_SNAPSHOTS - 1), registered(1), created(1, "orders", 1)])
     assert node.disk == {}
-    with pytest.raises(PoisonEntry, match=message("truncates-metadata-log-which-cluster-version", cluster_version=12)):
+    with pytest.raises(PoisonEntry, match="which cluster version 12 does not allow"):
         node.truncate(2)
     node.apply(RAISED)
     node.flush()
@@ -220,7 +219,7 @@ def test_metadata_log_truncation_only_advances_the_log_start_and_keeps_the_metad
     image = node.machine.image
     node.truncate(9)
     node.truncate(5)
-    with pytest.raises(PoisonEntry, match=message("which-is-beyond-own-index")):
+    with pytest.raises(PoisonEntry, match="which is beyond its own index"):
         node.truncate(node.machine.applied_index + 2)
     assert node.machine.image is image
     node.flush()

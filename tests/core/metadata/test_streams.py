@@ -20,7 +20,7 @@ from raftmq.node.broker.security import destructive_requests
 from raftmq.protocols.amqp.declarations import Declaration
 from raftmq.settings import QueueSettings, TopicSettings
 from raftmq.v1 import admin_pb2
-from tests.support.messages import field
+from tests.support.errors import field
 from tests.support.metadata.decisions import replayed
 from tests.support.metadata.image import created, image_of
 

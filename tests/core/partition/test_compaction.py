@@ -18,7 +18,6 @@ from raftmq.core.records.state_machine import PoisonEntry, StateKind
 from tests.core.partition.queues.build import GROUP as QUEUE
 from tests.core.partition.queues.build import Partition as QueuePartition
 from tests.states import state_of
-from tests.support.messages import message
 from tests.support.partition.transactions import Partition, record_of
 
 SHOP = ProducerId(7)
@@ -43,7 +42,7 @@ def test_log_compaction_command_round_trips_and_fails_to_decode_with_an_older_fo
     )
     assert commands.decode(commands.encode(asked), COMPACT_COMMAND_VERSION) == asked
     assert commands.encode(target(300, 7)).hex() == "220508ac021007"
-    with pytest.raises(PoisonEntry, match=message("wrongly-marked-as-command-version", version=1)):
+    with pytest.raises(PoisonEntry, match="wrongly marked as command version 1"):
         commands.decode(commands.encode(asked), commands.VERSION)
 
 

@@ -22,7 +22,6 @@ from raftmq.errors import RaftmqError
 from raftmq.internal.v1 import storage_pb2
 from raftmq.v1 import types_pb2
 from tests.states import state_of
-from tests.support.messages import message
 from tests.support.partition.partition_machine import LogBuilder
 
 pytestmark = pytest.mark.extended
@@ -304,12 +303,12 @@ def test_applying_an_invalid_log_entry_raises_and_leaves_the_partition_unchanged
 @pytest.mark.parametrize(
     ("producer", "reason"),
     [
-        ((1, 3, 0), message("holds-duplicate-batch")),
-        ((1, 3, 6), message("should-have-rejected", reason="OUT_OF_ORDER_SEQUENCE")),
-        ((1, 2, 5), message("should-have-rejected", reason="PRODUCER_FENCED")),
-        ((1, 4, 5), message("should-have-rejected", reason="OUT_OF_ORDER_SEQUENCE")),
-        ((1, 3, 4), message("should-have-rejected", reason="INVALID_ARGUMENT")),
-        ((2, 0, 1), message("should-have-rejected", reason="UNKNOWN_PRODUCER")),
+        ((1, 3, 0), "holds a duplicate batch"),
+        ((1, 3, 6), "the leader should have rejected: OUT_OF_ORDER_SEQUENCE:"),
+        ((1, 2, 5), "the leader should have rejected: PRODUCER_FENCED:"),
+        ((1, 4, 5), "the leader should have rejected: OUT_OF_ORDER_SEQUENCE:"),
+        ((1, 3, 4), "the leader should have rejected: INVALID_ARGUMENT:"),
+        ((2, 0, 1), "the leader should have rejected: UNKNOWN_PRODUCER:"),
     ],
 )
 def test_applying_a_duplicate_fenced_or_out_of_order_batch_raises_and_changes_nothing(
@@ -347,11 +346,11 @@ def test_applying_a_log_entry_with_a_duplicate_message_id_raises_unless_the_id_e
     machine.apply(log.data(1, message_id="a"))
     before = state_of(machine)
     again = log.data(1, message_id="a")
-    with pytest.raises(PoisonEntry, match=message("holds-duplicate-batch")):
+    with pytest.raises(PoisonEntry, match="holds a duplicate batch"):
         machine.apply(again)
     log.take_back(again, 0)
     other = log.data(2, message_id="a")
-    with pytest.raises(PoisonEntry, match=message("should-have-rejected", reason="INVALID_ARGUMENT")):
+    with pytest.raises(PoisonEntry, match="the leader should have rejected: INVALID_ARGUMENT:"):
         machine.apply(other)
     log.take_back(other, 0)
     assert state_of(machine) == before
@@ -371,5 +370,5 @@ def test_restoring_a_partition_from_incomplete_or_malformed_stored_state_raises_
         PartitionMachine().restore([(StateKind.PRODUCER, producer_key, producer)])
     with pytest.raises(CorruptState):
         PartitionMachine().restore([(StateKind.APPLIED, b"x", applied)])
-    with pytest.raises(AssertionError, match=message("before-first-entry")):
+    with pytest.raises(AssertionError, match="restore comes before the first entry"):
         machine.restore([(StateKind.APPLIED, key, applied)])

@@ -27,7 +27,6 @@ from raftmq.core.raft.messages import (
 )
 from raftmq.core.raft.replica_state import LONG_AGO
 from raftmq.core.raft.types import Entry, EntryKind, Membership, Role, SnapshotMeta
-from tests.support.messages import message
 
 from .harness import ELECTION, HEARTBEAT, Cluster, Solo, append_reply, members, rejection, replica, vote_reply
 
@@ -194,7 +193,7 @@ def test_election_timeout_is_randomized_on_every_reset() -> None:
         drawn.add(deadline - solo.now)
         solo.tick(deadline - solo.now)
     assert len(drawn) > 20
-    with pytest.raises(ValueError, match=message("election-timeout-must-be")):
+    with pytest.raises(ValueError, match="must be at least ten times heartbeat_interval"):
         RaftConfig(election_timeout=999, heartbeat_interval=100)
 
 
@@ -292,7 +291,7 @@ def test_delayed_append_entries_with_a_prefix_of_the_followers_log_does_not_trun
 def test_truncating_a_committed_entry_fails_an_assertion() -> None:
     """Checklist item 19."""
     solo = Solo([1, 1, 2], term=2, commit=3)
-    with pytest.raises(AssertionError, match=message("leader-log-conflicts-with-this")):
+    with pytest.raises(AssertionError, match="the leader's log conflicts with this replica's"):
         solo.append(2, 3, (1, 1), [3])
 
 
@@ -448,11 +447,11 @@ def test_membership_change_needs_a_commit_in_the_leaders_term() -> None:
     """Checklist item 35."""
     solo = Solo(term=1)
     solo.lead(2)
-    with pytest.raises(MembershipRefused, match=message("until-leader-has-committed-entry")):
+    with pytest.raises(MembershipRefused, match="until the leader has committed an entry"):
         solo.node.change_membership(members(1, 2))
     solo.acked(2, 1)
     assert solo.node.change_membership(members(1, 2)) == 2
-    with pytest.raises(MembershipRefused, match=message("previous-membership-change-is-not")):
+    with pytest.raises(MembershipRefused, match="previous membership change is not committed"):
         solo.node.change_membership(members(1, 2, 3))
 
 
@@ -511,7 +510,7 @@ def test_membership_without_voters_is_rejected() -> None:
     solo = Solo(term=1)
     solo.lead(2)
     solo.acked(2, 1)
-    with pytest.raises(MembershipRefused, match=message("at-least-one-voter")):
+    with pytest.raises(MembershipRefused, match="at least one voter and must not be joint"):
         solo.node.change_membership(members(learners=[1, 2, 3]))
 
 

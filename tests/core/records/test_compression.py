@@ -15,7 +15,6 @@ from raftmq.core.records.batch import check_batch, decode_records, make_batch
 from raftmq.core.records.compression import BLOCKS_MAX, RAW_SIZE_MAX, check_frame, compress, inflate
 from raftmq.errors import CorruptBatch, InvalidArgument, RaftmqError, Unimplemented
 from raftmq.v1 import types_pb2
-from tests.support.messages import message
 
 pytestmark = pytest.mark.extended
 
@@ -130,7 +129,7 @@ def test_broker_accepts_exactly_one_complete_compressed_frame(
 def test_compressed_frame_with_too_many_blocks_is_rejected() -> None:
     header = compress(ZSTD, b"x")[:6]
     empty_block = bytes(3)
-    with pytest.raises(CorruptBatch, match=message("are-not-whole-frame", blocks_max="65536")):
+    with pytest.raises(CorruptBatch, match=r"not a whole frame of .* with at most 65536 blocks"):
         check_frame(ZSTD, header + empty_block * (BLOCKS_MAX + 1), 1, "batch")
 
 

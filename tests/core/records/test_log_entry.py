@@ -12,7 +12,6 @@ from hypothesis import strategies as st
 from raftmq.common.ids import LogIndex, Offset, Term
 from raftmq.core.raft.types import EntryKind
 from raftmq.core.records.log_entry import CHAIN_START, CorruptEntry, LogEntry, chain_follows, crc32c, decode, seal
-from tests.support.messages import message
 
 pytestmark = pytest.mark.extended
 
@@ -107,10 +106,10 @@ def resealed(position: int, value: int) -> bytes:
 @pytest.mark.parametrize(
     ("position", "value", "reason"),
     [
-        (0, 2, message("log-entry-has-format", fmt=2)),
-        (1, 9, message("log-entry-has-unknown-kind", kind=9)),
-        (51, 7, message("inline-length", inline_length=7)),
-        (51, 5, message("inline-length", inline_length=5)),
+        (0, 2, "the log entry has format 2,"),
+        (1, 9, "has the unknown kind 9"),
+        (51, 7, "declares an inline length of 7,"),
+        (51, 5, "declares an inline length of 5,"),
     ],
 )
 def test_log_entry_of_an_unknown_format_is_rejected_with_the_reason(position: int, value: int, reason) -> None:

@@ -4,7 +4,6 @@ import pytest
 
 from raftmq.core.records.state_machine import parse_strictly, unknown_field
 from raftmq.internal.v1 import peer_pb2, storage_pb2
-from tests.support.messages import message
 
 FIELD_99 = b"\x9a\x06\x01x"  # tag 99, length-delimited, one byte
 
@@ -15,7 +14,7 @@ def test_strict_protobuf_parser_accepts_a_message_with_only_known_fields() -> No
 
 
 def test_strict_protobuf_parser_rejects_and_names_an_unknown_field() -> None:
-    with pytest.raises(ValueError, match=message("not-known", body="field 99 of PartitionCommand")):
+    with pytest.raises(ValueError, match="field 99 of PartitionCommand is not known to this version"):
         parse_strictly(storage_pb2.PartitionCommand, FIELD_99)
 
 
@@ -29,5 +28,5 @@ def test_unknown_protobuf_field_is_found_in_nested_messages() -> None:
 
 @pytest.mark.parametrize("body", [b"\xff", b"\x12\x7fx", b"\x0b"])
 def test_strict_protobuf_parser_rejects_malformed_bytes(body: bytes) -> None:
-    with pytest.raises(ValueError, match=message("are-not-valid", name="PartitionCommand")):
+    with pytest.raises(ValueError, match="are not a valid PartitionCommand message"):
         parse_strictly(storage_pb2.PartitionCommand, body)

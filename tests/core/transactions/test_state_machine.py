@@ -17,7 +17,7 @@ from raftmq.core.transactions.state_machine import Result, TransactionsMachine
 from raftmq.core.transactions.transaction import EPOCH_MAX, State, Transaction
 from raftmq.errors import FencedProducer, NotReady, PreconditionFailed, RaftmqError, TransactionAborted
 from tests.states import restarted
-from tests.support.messages import field
+from tests.support.errors import field
 
 PLACE = TopicPartition(7, 0)
 

@@ -34,7 +34,6 @@ from raftmq.node.partition.partition_reader import Fetched
 from raftmq.v1 import access_pb2, access_pb2_grpc, broker_pb2, broker_pb2_grpc
 from tests.common.tls.files import write_client
 from tests.node.broker.cluster import Node, running
-from tests.support.messages import message
 
 pytestmark = pytest.mark.extended
 
@@ -66,7 +65,7 @@ async def test_client_logs_in_once_for_concurrent_calls(node: Node, monkeypatch:
         assert len(logins) == 1
         # The session ends with the password: the client tries once more, and then tells why.
         await billing.users.set_password("billing", "another password")
-        with pytest.raises(Unauthenticated, match=message("name-or-password-is-wrong")):
+        with pytest.raises(Unauthenticated, match="the name or the password is wrong"):
             await billing.users.who_am_i()
         assert len(logins) == 2
 
@@ -91,10 +90,10 @@ async def test_login_fails_for_a_wrong_password_or_an_unknown_user(node: Node) -
         await anybody.users.add("billing", PASSWORD)
         with pytest.raises(NotFound):
             await anybody.users.set_password("nobody", PASSWORD)
-        with pytest.raises(InvalidArgument, match=message("must-have-at-least-characters", password_characters_min=8)):
+        with pytest.raises(InvalidArgument, match="must have at least 8 characters"):
             await anybody.users.add("other", "short")
     for name in ("billing", "nobody"):
-        with pytest.raises(Unauthenticated, match=message("name-or-password-is-wrong")):
+        with pytest.raises(Unauthenticated, match="the name or the password is wrong"):
             async with client(node, user=name, password="wrong"):
                 pass
 
@@ -285,7 +284,7 @@ async def test_client_logs_in_with_its_certificate_even_if_the_tls_handshake_doe
         async with connect(admin) as client:
             assert await client.users.who_am_i() == "admin"
             await client.users.add("billing", PASSWORD)
-        with pytest.raises(Unauthenticated, match=message("this-cluster-requires-authentication-sign")):
+        with pytest.raises(Unauthenticated, match="this cluster requires authentication"):
             async with connect(tmp_path / "ca.pem"):
                 pass
         async with connect(tmp_path / "ca.pem", user="billing", password=PASSWORD) as client:

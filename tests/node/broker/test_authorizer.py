@@ -59,7 +59,6 @@ from tests.support.broker.authorizer import (
     refused,
 )
 from tests.support.broker.group_service import lead
-from tests.support.messages import says
 from tests.support.rpc import METHODS
 
 pytestmark = pytest.mark.extended
@@ -229,7 +228,7 @@ async def test_waiting_fetch_fails_when_its_permission_is_revoked(guarded: Node)
     allow(guarded, Rule("billing", TOPIC, "*"))
     error = await waiting
     assert isinstance(error, PermissionDenied)
-    assert says(error.message, "no-longer-has-permission", caller="billing")
+    assert "billing no longer has permission to continue" in error.message
     assert not others.done()
     others.cancel()
     await asyncio.wait({others})

@@ -33,7 +33,6 @@ from tests.node.broker.fakes import (
     topic_record,
 )
 from tests.node.coordinator.fakes import GroupsHost, ManualClock
-from tests.support.messages import message
 from tests.support.replica.world import World
 
 LIST_REPLICAS = "/raftmq.v1.Cluster/ListReplicas"
@@ -227,7 +226,7 @@ async def test_describe_cluster_is_forwarded_once_and_only_to_known_nodes() -> N
         error = await rejection(nodes[0].operators.DescribeCluster(request))
         assert (error.reason, error.field) == ("UNKNOWN_NODE", "node_id")
         request.node_id = 1
-        with pytest.raises(Unavailable, match=message("request-is-for-node", node_id=2)):
+        with pytest.raises(Unavailable, match="but it reached node 2"):
             await nodes[1].calls.serve(
                 rpc_methods.DESCRIBE_CLUSTER.path, request.SerializeToString(), None, ANONYMOUS, forwarded=True
             )

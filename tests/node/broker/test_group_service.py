@@ -27,7 +27,6 @@ from tests.clock import LoopClock
 from tests.node.broker.cluster import LEADER_WAIT_S, ORDERS, SINGLE, Node, rejection
 from tests.node.broker.fakes import image_of
 from tests.support.broker.group_service import COORDINATORS, commit, committed, join, lead
-from tests.support.messages import says
 
 pytestmark = pytest.mark.extended
 
@@ -86,12 +85,7 @@ async def test_offsets_can_be_deleted_only_for_a_topic_that_no_member_reads(node
     offsets = ("orders", 0, 5), (SINGLE.name, 0, 7)
     await node.groups.CommitOffsets(commit(offsets[0], member_id="a", member_epoch=1))
     left = groups_pb2.DeleteOffsetsRequest(group="g", topic=groups_pb2.TopicPartitions(topic="orders"))
-    assert says(
-        str(await rejection(node.groups.DeleteOffsets(left))),
-        "members-of-consumer-group-read-topic",
-        name="g",
-        name2="orders",
-    )
+    assert "members of consumer group g read topic orders:" in str(await rejection(node.groups.DeleteOffsets(left)))
     await node.groups.Heartbeat(groups_pb2.HeartbeatRequest(group="g", member_id="a", member_epoch=1, leave=True))
     await node.groups.CommitOffsets(commit(offsets[1]))
     await node.groups.Heartbeat(groups_pb2.HeartbeatRequest(group="g", member_id="b", topics=[SINGLE.name]))

@@ -25,7 +25,6 @@ from raftmq.node.net import call_queue, call_slots, grpc_acceptors, grpc_interna
 from raftmq.node.net.interceptor import Context, guarded, told
 from raftmq.v1 import broker_pb2, broker_pb2_grpc, types_pb2
 from tests.node.broker.cluster import MAX_MESSAGE_BYTES, Node, rejection
-from tests.support.messages import message
 
 pytestmark = pytest.mark.extended
 
@@ -339,7 +338,7 @@ async def test_grpc_server_fails_to_start_on_a_port_in_use(node: Node) -> None:
     port = await first.start()
     second = ClientServer(f"127.0.0.1:{port}", node.calls, max_message_bytes=MAX_MESSAGE_BYTES)
     try:
-        with pytest.raises(OSError, match=message("cannot-listen", address=f"127.0.0.1:{port}")):
+        with pytest.raises(OSError, match=rf"cannot listen on 127\.0\.0\.1:{port}:"):
             await second.start()
     finally:
         await first.stop(0)

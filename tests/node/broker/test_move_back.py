@@ -11,7 +11,6 @@ from raftmq.common import rpc_methods
 from raftmq.errors import PreconditionFailed, QueueFull, Unavailable
 from raftmq.v1 import plans_pb2, queue_pb2, types_pb2
 from tests.node.broker.queue_nodes import Queues, running, values
-from tests.support.messages import message
 
 pytestmark = pytest.mark.extended
 
@@ -57,7 +56,7 @@ def test_moving_dead_letters_back_makes_no_duplicates_when_retried_after_a_faile
 
     with monkeypatch.context() as patch:
         patch.setattr(dispatcher, "call", failing)
-        with pytest.raises(Unavailable, match=message("stopped-after-messages", moved=3)):
+        with pytest.raises(Unavailable, match="stopped after 3 messages"):
             queues.ask("MoveBack", "dead")
     assert queues.ask("MoveBack", "dead").moved == 3
     assert (values(queues.take()), values(queues.take(topic="dead"))) == ([0, 1, 2], [])
@@ -95,8 +94,8 @@ def test_moving_dead_letters_back_to_a_topic_with_other_queue_groups_requires_al
 def test_moving_dead_letters_back_fails_for_an_ordinary_queue_or_if_the_source_kept_the_originals(
     queues: Queues,
 ) -> None:
-    with pytest.raises(PreconditionFailed, match=message("not-dead-letter-queue")):
+    with pytest.raises(PreconditionFailed, match="is not a dead-letter queue"):
         queues.ask("MoveBack")
     queues.declare(dead_letter_topic="dead")
-    with pytest.raises(PreconditionFailed, match=message("has-only-copies-of-dead")):
+    with pytest.raises(PreconditionFailed, match="has only copies of dead letters"):
         queues.ask("MoveBack", "dead")

@@ -15,7 +15,6 @@ from raftmq.node.broker.queues.admin import KEYS_BYTES_MAX, QueueAdminMethods
 from raftmq.node.broker.queues.groups import QueueGroupMethods
 from raftmq.node.broker.queues.settle import Request, _part
 from raftmq.v1 import queue_pb2
-from tests.support.messages import message
 
 TOKENS = [b"a", b"b", b"c"]
 ONE_MS = Duration(nanos=1_000_000)
@@ -64,8 +63,6 @@ def test_idempotency_key_lookup_is_rejected_if_sending_its_keys_to_every_partiti
     assert isinstance(plan, FanOut)
     assert len(plan.requests) == 1_000
     many = queue_pb2.FindProcessedKeysRequest(topic="t", group="g", keys=[b"k" * 256] * 1_000)
-    with pytest.raises(
-        InvalidArgument, match=message("keys-for-each-of-partitions", keys_bytes_max=KEYS_BYTES_MAX)
-    ) as refused:
+    with pytest.raises(InvalidArgument, match=f"bytes, but at most {KEYS_BYTES_MAX} are allowed") as refused:
         methods._processed_target(many)
     assert refused.value.field == "keys"

@@ -13,7 +13,6 @@ from raftmq.errors import InvalidArgument
 from raftmq.node.broker.queues.groups import settings_of, settings_to_proto
 from raftmq.settings import QueueSettings
 from raftmq.v1 import queue_pb2
-from tests.support.messages import message
 
 
 def test_unset_queue_settings_have_their_defaults() -> None:
@@ -32,7 +31,7 @@ def test_queue_max_attempts_of_zero_meaning_unlimited_survives_protobuf_conversi
 @pytest.mark.parametrize("name", ["processed_keys_max", "redrives_max", "backoff_factor_percent", "sample_one_in"])
 def test_zero_is_rejected_for_queue_settings_that_must_be_positive(name: str) -> None:
     changes: dict[str, Any] = {name: 0}
-    with pytest.raises(InvalidArgument, match=message("must-be-greater-than-0", name=name)) as refused:
+    with pytest.raises(InvalidArgument, match=f"{name} must be greater than 0") as refused:
         queue_admin.settings_to_proto(replace(queue_admin.QueueSettings(), **changes))
     assert refused.value.field == f"settings.{name}"
     if name != "sample_one_in":

@@ -15,7 +15,6 @@ from raftmq.node.broker.dispatch.request_validation import milliseconds
 from raftmq.v1 import admin_pb2, broker_pb2, types_pb2
 from tests.node.broker.queue_nodes import Queues, running, values
 from tests.states import restarted
-from tests.support.messages import message
 
 pytestmark = pytest.mark.extended
 
@@ -82,7 +81,7 @@ def test_fetch_hides_a_records_deduplication_id_and_reusing_that_id_for_a_whole_
     size = batch.header.ByteSize()
     batch.header.DiscardUnknownFields()
     assert batch.header.ByteSize() == size
-    with pytest.raises(InvalidArgument, match=message("already-used-for-different-batch")):
+    with pytest.raises(InvalidArgument, match=r"message id .* was already used for a different batch"):
         queues.call("Broker/Produce", broker_pb2.ProduceRequest(topic="orders", records=[{}], message_id="a"))
 
 

@@ -21,7 +21,6 @@ from raftmq.node.partition.leader.queue_full import (
 )
 from raftmq.protocols.amqp.queues.publish_batcher import Outbox
 from raftmq.v1 import exchanges_pb2
-from tests.support.messages import says
 
 LIMIT = {"measure": "records", "depth": "5", "limit": "4", "overflow": "BLOCK"}
 FULL = build_queue_full(LIMIT | {"queue_group": "audit"})
@@ -43,7 +42,7 @@ def forward(error: QueueFull) -> QueueFull:
 def test_queue_full_error_hides_a_queue_group_that_the_caller_may_not_see() -> None:
     assert redacted(FULL, allow("audit")) is FULL
     hidden = redacted(FULL, allow("billing"))
-    assert says(hidden.message, "queue-group-would-have", group="a group", depth="5 records")
+    assert "with this batch a group would have 5 records in its backlog" in hidden.message
     assert (hidden.metadata, hidden.retry_after_ms) == (LIMIT, FULL.retry_after_ms)
 
 

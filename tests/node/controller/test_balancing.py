@@ -19,7 +19,6 @@ from raftmq.node.controller.balancing import Balancer
 from raftmq.node.controller.reassignment_driver import DryRunOperation
 from tests.node.controller.nodes import Nodes, running
 from tests.support.controller.operations import TIMEOUT_MS, ask, until_over
-from tests.support.messages import message
 from tests.support.metadata.balance_plan import cluster as registered
 from tests.support.metadata.balance_plan import healthy, topic
 from tests.support.metadata.decisions import replayed
@@ -74,7 +73,7 @@ def test_balance_spreads_replicas_and_leaders_evenly_and_is_idempotent(cluster: 
     cluster.pass_time(2)
     planned = ask(cluster, "balance")
     assert (planned.kind, planned.moves) == (OperationKind.BALANCE, 9)
-    with pytest.raises(PreconditionFailed, match=message("already-balancing-cluster")):
+    with pytest.raises(PreconditionFailed, match="is already balancing the cluster"):
         ask(cluster, "balance")
     cluster.until(is_over, 60)
     assert least >= 2, "every partition takes records all the time; of a third one a new leader has yet to hear"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from dataclasses import dataclass, field
 from random import Random
 
@@ -23,7 +24,6 @@ from raftmq.node.controller.cluster_bootstrap import (
 )
 from raftmq.node.io_interfaces import StorageRefused
 from raftmq.testing.sim.world.memory_store import MemoryStore
-from tests.support.messages import message, says
 
 NAME = "letters"
 SEED = b"seed of letters"
@@ -83,7 +83,7 @@ def test_starting_node_joins_an_existing_cluster_that_lists_its_disk_id_even_if_
 def test_node_with_a_replaced_disk_waits_and_suggests_repair_node() -> None:
     cluster = formed(replica(1), replica(2), replica(3))
     waits = decided(replica(3, 999), {1: empty(1), 2: cluster.answer(replica(2))})
-    assert says(reason(waits), "node-belongs-to-cluster")
+    assert re.search(r"which knows node .* with another disk", reason(waits))
     assert "repair-node 3" in reason(waits)
 
 
@@ -92,10 +92,10 @@ def test_node_with_a_replaced_disk_suggests_cluster_recover_only_if_there_is_no_
     led = reason(decided(replica(3, 999), {1: cluster.answer(replica(1), has_controller=True)}))
     assert "cluster recover" not in led
     leaderless = reason(decided(replica(3, 999), {1: cluster.answer(replica(1))}))
-    assert says(leaderless, "start-nodes-that-are-down")
+    assert "It has none now: start the nodes" in leaderless
     assert "'raftmq cluster recover'" in leaderless
     vacant = reason(decided(replica(3, 999), {1: cluster.answer(replica(1), vacant_nodes=[3])}))
-    assert says(vacant, "that-disk-was-abandoned-so", repair="'raftmq cluster repair-node 3'")
+    assert "so this one can replace it. Run 'raftmq cluster repair-node 3'" in vacant
     assert "Restore" not in vacant
 
 
@@ -116,7 +116,7 @@ def test_bootstrapping_node_offered_two_clusters_joins_the_one_that_lists_its_di
 
 def test_non_voter_waits_for_the_voters_to_bootstrap_and_then_joins() -> None:
     cluster = formed(replica(1), replica(2), replica(3))
-    assert says(reason(decided(replica(4), {1: empty(1), 2: empty(2), 3: empty(3)})), "waiting-for-them")
+    assert "is not among the initial voters" in reason(decided(replica(4), {1: empty(1), 2: empty(2), 3: empty(3)}))
     assert decided(replica(4), {1: cluster.answer(replica(1))}) == cluster
 
 
@@ -124,21 +124,19 @@ def test_new_node_waits_if_its_peers_belong_to_different_clusters() -> None:
     one = formed(replica(1), replica(2), replica(3))
     two = formed(replica(1), replica(2), replica(3, 999))
     waits = decided(replica(4), {1: one.answer(replica(1)), 2: two.answer(replica(2))})
-    assert says(reason(waits), "nodes-belong-to-different-clusters")
+    assert "the nodes belong to different clusters" in reason(waits)
 
 
 def test_node_does_not_join_a_cluster_with_another_name() -> None:
     """A wrong address in the configuration file leads to another cluster."""
     foreign = formed(replica(1), replica(2), replica(3), name="numbers")
     for me in (replica(4), replica(3)):
-        assert says(reason(decided(me, {1: foreign.answer(replica(1))})), "not-named")
+        assert re.search(r"is not named .*: check the addresses", reason(decided(me, {1: foreign.answer(replica(1))})))
 
 
 def test_bootstrapping_node_waits_if_another_node_answers_at_a_peers_address() -> None:
     cluster = formed(replica(1), replica(2), replica(3))
-    assert says(
-        reason(decided(replica(3), {1: cluster.answer(replica(2))})), "node-is-listening-on-peer-address", node=2
-    )
+    assert "node 2 is listening on the peer address" in reason(decided(replica(3), {1: cluster.answer(replica(2))}))
 
 
 def test_cluster_id_depends_on_the_name_the_seed_and_every_voter() -> None:
@@ -337,7 +335,7 @@ async def test_cluster_bootstrap_record_survives_a_crash_right_after_the_node_jo
 async def test_data_directory_rejects_a_different_cluster_name() -> None:
     store = MemoryStore(node=NodeId(1), store_id=StoreId(101))
     await join(configuration(1).node(1), replica(1), store, answering({}), fail_on_wait)
-    with pytest.raises(StorageRefused, match=message("this-data-directory-belongs", name="'renamed'")):
+    with pytest.raises(StorageRefused, match="data directory belongs to a cluster that is not named 'renamed'"):
         known_formation(store, "renamed")
 
 

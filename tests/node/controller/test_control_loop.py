@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 
 import pytest
@@ -15,7 +16,6 @@ from raftmq.errors import NoLeader
 from raftmq.node.controller.control_loop import ControlLoop
 from raftmq.node.controller.controller import IMAGE_VERSION
 from tests.node.controller.nodes import Nodes, running
-from tests.support.messages import says
 
 pytestmark = pytest.mark.extended
 
@@ -166,7 +166,7 @@ def test_voter_with_a_replaced_disk_waits_while_the_cluster_keeps_working(cluste
     down = cluster.others(cluster.leader())[0]
     cluster.replace_disk(down, store=4242)
     cluster.until(lambda: fenced(cluster, cluster.leader()) == [down])
-    assert says(cluster.process(down).waiting_for, "node-belongs-to-cluster")
+    assert re.search(r"which knows node .* with another disk", cluster.process(down).waiting_for)
     assert cluster.nodes[down].node_core is None
     assert cluster.create_topic("orders", replicas=2).topic_id == 1
 

@@ -10,7 +10,6 @@ from raftmq.node.controller.disk_rollback_detection import Epoch, ShownEpochs, _
 from raftmq.node.io_interfaces import Frame, LeaderNotice
 from raftmq.testing.sim.world.network import Cut
 from tests.node.controller.nodes import Nodes, running
-from tests.support.messages import says
 
 BOOT = BootCount(1)
 
@@ -94,7 +93,7 @@ def test_cluster_recovery_excludes_two_nodes_whose_disks_were_rolled_back_to_old
         cluster.until(lambda: all(cluster.process(number).has_lost_history for number in copies))
         cluster.network.heal_all()
         cluster.pass_time(5)
-        assert says(cluster.process(2).waiting_for, "waiting-for-node", missing=3)
+        assert "what it may have lost: waiting for node 3." in cluster.process(2).waiting_for
 
         made, _ = cluster.do(1, cluster.node_core(1).recovery.plan())
         assert [disk.node for disk in made.given_up] == [2, 3]

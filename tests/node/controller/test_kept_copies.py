@@ -15,7 +15,6 @@ from raftmq.node.replica.membership import Configuration
 from raftmq.node.replica.requested_scans import VERIFY_REPLICA, RequestedScans
 from raftmq.testing.sim.world.memory_store import MemoryStore
 from tests.support.controller.operations import ask, until_over
-from tests.support.messages import says
 from tests.support.replica.host import GROUP
 from tests.support.replica.repair import with_files
 
@@ -144,7 +143,7 @@ def test_move_waits_while_its_new_replica_cannot_be_read(cluster, monkeypatch):
 
     monkeypatch.setattr(MemoryStore, "state", state)
     operation = keep(cluster, cluster.lead, follower(cluster), target)
-    assert says(expect_wait(cluster, operation, 10), "not-verified")
+    assert "no copy is removed until those that stay are verified" in expect_wait(cluster, operation, 10)
 
 
 def test_damage_that_all_copies_share_is_named_and_waits_until_it_is_given_up(cluster):
@@ -166,7 +165,7 @@ def test_replica_is_scanned_again_after_a_scan_that_damage_has_cut_short(cluster
 
     cluster.node_core(kept).replicas.damage.unlocated = lambda *_: None  # as while a damaged file is known
     cluster.nodes[kept].logs.read_entries = fail
-    assert says(expect_wait(cluster, keep(cluster, kept)), "reads-keep-failing", node=kept)
+    assert f"reads keep failing on the disk of node {kept}" in expect_wait(cluster, keep(cluster, kept))
 
 
 def test_damage_that_is_found_after_the_scan_withdraws_its_result(cluster):
@@ -174,11 +173,11 @@ def test_damage_that_is_found_after_the_scan_withdraws_its_result(cluster):
     slow = follower(cluster)
     slow_down(cluster, slow)
     operation = keep(cluster, fast, slow)
-    assert says(expect_wait(cluster, operation, 1), "is-verifying", node=slow)
+    assert f"node {slow} is verifying its replica" in expect_wait(cluster, operation, 1)
     prevent_repair(cluster, fast)
     cluster.flip(fast, 5)
     cluster.begin_fetch(fast, 5, 0).add_done_callback(lambda task: task.exception())
-    assert says(expect_wait(cluster, operation, 20), "not-verified")
+    assert "no copy is removed until those that stay are verified" in expect_wait(cluster, operation, 20)
 
 
 def test_result_of_one_operation_does_not_serve_the_next(cluster):
@@ -218,7 +217,7 @@ def test_rebuilt_replica_is_verified_again(cluster):
     expect_wait(cluster, operation, 1)
     slow_down(cluster, rebuilt, 30)
     cluster.process(rebuilt).post(replicas.damage_found, replicas.group(GROUP), "unreadable")
-    assert says(expect_wait(cluster, operation, 20), "is-verifying", node=rebuilt)
+    assert f"node {rebuilt} is verifying its replica" in expect_wait(cluster, operation, 20)
     assert cluster.rebuilds() == 1
 
 
@@ -273,7 +272,7 @@ def test_node_of_an_earlier_release_stops_a_lower_factor_but_no_move(cluster):
     make_old(cluster, old)
     finish(cluster, keep(cluster, cluster.lead, old, target))
     operation = keep(cluster, old)
-    assert says(expect_wait(cluster, operation), "must-be-upgraded", node=old)
+    assert f"node {old} must be upgraded before it can verify" in expect_wait(cluster, operation)
     cluster.restart(old)
     finish(cluster, operation)
 
@@ -309,7 +308,8 @@ def test_node_does_not_leave_while_no_other_has_a_good_copy_of_the_metadata(clus
         scans = cluster.node_core(number).requested_scans
         scans._is_damaged = lambda _replica: True
         scans._obstacle_of = lambda _replica: "it is beyond repair"
-    assert says(expect_wait(cluster, ask(cluster, "drain_node", NodeId(leaving))), "not-verified")
+    drain = ask(cluster, "drain_node", NodeId(leaving))
+    assert "no copy is removed until those that stay are verified" in expect_wait(cluster, drain)
 
 
 def before_call(cluster, method, action):
@@ -373,7 +373,7 @@ def test_operation_names_the_kept_host_that_vanishes_after_the_others_have_lost_
     operation = keep(cluster, kept)
     cluster.until(lambda: leader.node.membership.is_joint)
     cluster.stop(kept)
-    cluster.until(lambda: says(reason(cluster, operation), "no-quorum-without", down=kept))
+    cluster.until(lambda: f"has no quorum without node {kept}:" in reason(cluster, operation))
     assert len(holders(cluster)) == 2
     cluster.nodes[kept].boot()
     finish(cluster, operation)
@@ -394,4 +394,4 @@ def test_wait_for_a_majority_names_the_nodes_that_are_late(is_settled):
     found = Configuration(
         Membership(frozenset(replicas)), LogIndex(5), is_settled, tuple(replicas[:2]), {}, LogIndex(5)
     )
-    assert says(next_step(found, replicas[1:]).waits, "waiting-for-nodes", value=3)
+    assert ": waiting for node 3" in next_step(found, replicas[1:]).waits

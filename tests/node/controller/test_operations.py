@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 
 import pytest
@@ -14,7 +15,6 @@ from raftmq.errors import AlreadyExists, PreconditionFailed, RaftmqError, Unknow
 from raftmq.settings import TopicSettings
 from tests.node.controller.nodes import Nodes, running
 from tests.support.controller.operations import TIMEOUT_MS, ask, move, spare, until_over
-from tests.support.messages import message, says
 
 
 @pytest.fixture
@@ -109,7 +109,7 @@ def test_stalled_replica_move_can_be_cancelled(cluster: Nodes) -> None:
     cluster.pass_time(3)
     leader = cluster.leader()
     operations = cluster.node_core(leader).operations
-    assert says(operations.waits(operations.get(operation.id)), "catching-up")
+    assert re.search(r"is catching up: .* entries behind", operations.waits(operations.get(operation.id)))
     ask(cluster, "cancel", operation.id)
     over = until_over(cluster, operation)
     assert over.state is OperationState.CANCELLED
@@ -198,7 +198,7 @@ def test_drained_and_removed_node_does_not_rejoin_after_a_restart(cluster: Nodes
     assert until_over(cluster, operation).state is OperationState.DONE
     cluster.pass_time(3)
     assert sorted(cluster.image(cluster.leader()).nodes) == [2, 3, 4]
-    with pytest.raises(PreconditionFailed, match=message("only-are-registered", replicas=4)):
+    with pytest.raises(PreconditionFailed, match="4 replicas need as many nodes"):
         cluster.create_topic("wide", replicas=4)  # not NotReady: nobody is waited for
     cluster.restart(gone)
     cluster.pass_time(5)

@@ -14,7 +14,6 @@ from raftmq.core.metadata.image import Load
 from raftmq.errors import PreconditionFailed
 from raftmq.node.controller.partition_admission import LARGE, Capacity
 from raftmq.settings import TopicSettings
-from tests.support.messages import message
 
 NODES = [NodeId(1), NodeId(2), NodeId(3)]
 
@@ -72,7 +71,7 @@ async def test_large_topic_creation_waits_for_the_previous_topics_elections() ->
     await within(0, lambda deadline: made.turn(1_000, deadline))
     made.created(groups)
     await within(0, lambda deadline: made.turn(LARGE, deadline))  # a small one does not wait
-    with pytest.raises(PreconditionFailed, match=message("leaders-of-up-to-partitions", electing=2 * LARGE)):
+    with pytest.raises(PreconditionFailed, match=f"leaders of up to {2 * LARGE} partitions"):
         await within(0, lambda deadline: made.turn(1_000, deadline))
     waiting = asyncio.ensure_future(within(60, lambda deadline: made.turn(1_000, deadline)))
     await asyncio.sleep(0)

@@ -14,7 +14,7 @@ from raftmq.testing.sim.world.memory_store import MemoryStore
 from raftmq.testing.sim.world.network import Cut
 from tests.node.controller.nodes import Nodes, running
 from tests.support.controller.recovery import TIMEOUT_MS, plan, produce, recover, repair, values
-from tests.support.messages import field, message
+from tests.support.errors import field
 
 
 @pytest.fixture
@@ -175,7 +175,7 @@ def test_recovery_refuses_to_abandon_a_node_that_a_peer_can_reach(five: Nodes) -
         five.network.cut(other, 1, Cut.DROP)
     five.pass_time(2)
     assert not plan(five, 2).id
-    with pytest.raises(PreconditionFailed, match=message("node-is-still-running-node", node=3, heard=2)):
+    with pytest.raises(PreconditionFailed, match="node 3 is still running: node 2 has heard from it"):
         plan(five, 1)
 
 

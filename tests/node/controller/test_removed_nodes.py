@@ -10,7 +10,6 @@ from raftmq.errors import NotReady, PreconditionFailed
 from raftmq.node.controller.recovery import SURVEY
 from tests.node.controller.nodes import Nodes, running
 from tests.support.controller.acquaintances import TIMEOUT_MS, lead, replace
-from tests.support.messages import message
 
 pytestmark = pytest.mark.extended
 
@@ -44,9 +43,9 @@ def test_removed_nodes_peer_requests_are_rejected() -> None:
         remove(cluster, gone)
         core = cluster.node_core(gone)
         other = NodeId(cluster.leader())
-        with pytest.raises(PreconditionFailed, match=message("node-was-removed-from-cluster", node=gone)):
+        with pytest.raises(PreconditionFailed, match=f"node {gone} was removed from the cluster: stop it"):
             cluster.do(gone, core.dispatcher._forwarder.own(other, SURVEY.name, b"", 1_000))
-        with pytest.raises(NotReady, match=message("cannot-forward-calls-to-other-nodes")):  # its clients fail over
+        with pytest.raises(NotReady, match="cannot forward calls to other nodes"):  # its clients fail over
             cluster.do(gone, core.dispatcher._forwarder(other, "/raftmq.v1.Admin/ListTopics", b"", 1_000, NODE))
         cluster.restart(gone)
         cluster.pass_time(5)

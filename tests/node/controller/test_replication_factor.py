@@ -19,7 +19,6 @@ from raftmq.settings import TOPIC_SETTINGS, TopicSettings
 from raftmq.testing.sim.world.node import PEER_PORT
 from tests.node.controller.nodes import Nodes, running
 from tests.support.controller.operations import TIMEOUT_MS, ask, until_over
-from tests.support.messages import says
 
 pytestmark = pytest.mark.extended
 
@@ -246,4 +245,4 @@ def test_higher_factor_names_the_node_that_it_lacks() -> None:
         cluster.until(lambda: cluster.image(cluster.others(spare)[0]).nodes[spare].fenced)
         cluster.pass_time(5)
         operations = cluster.node_core(cluster.leader()).operations
-        assert says(operations.waits(operations.get(operation.id)), "waiting-for-nodes", value=spare)
+        assert f": waiting for node {spare}" in operations.waits(operations.get(operation.id))

@@ -30,7 +30,6 @@ from raftmq.server.observe import metrics
 from raftmq.v1 import broker_pb2, transactions_pb2, types_pb2
 from tests.node.controller.nodes import formed
 from tests.support.coordinator.transactions import SETTLES_S, Cluster
-from tests.support.messages import message
 from tests.support.observe.alerts import read
 
 
@@ -93,7 +92,7 @@ def test_transaction_commit_can_be_repeated_but_not_reversed(cluster: Cluster) -
     cluster.produce("one", transaction)
     following = cluster.end(transaction, commit=True)
     assert cluster.end(transaction, commit=True) == following
-    with pytest.raises(RaftmqError, match=message("transaction-was-committed-so-cannot")):
+    with pytest.raises(RaftmqError, match="was committed, so it cannot be aborted"):
         cluster.end(transaction, commit=False)
 
 

@@ -17,7 +17,6 @@ from raftmq.node.monitoring.queue_trends import SAMPLES, QueueSample, QueueTrend
 from raftmq.node.monitoring.rate_sampler import progress
 from raftmq.v1 import monitoring_pb2 as wire
 from raftmq.v1.transactions_pb2 import TransactionListing
-from tests.support.messages import says
 from tests.support.monitoring.explaining import snapshot
 
 KEY = (1, 7)
@@ -88,7 +87,7 @@ def test_under_replicated_alert_counts_partitions_across_all_nodes() -> None:
 def test_alert_for_an_abandoned_consumer_group_gives_its_time_lag_but_not_how_long_it_has_fired() -> None:
     group = wire.GroupActivity(group="new", lag=3, lag_time=LONG, progress=wire.GROUP_PROGRESS_ABANDONED)
     (found,) = alerts.of_groups([group])
-    assert (found.HasField("lasting"), says(found.detail, "oldest-is-old", lag_ms="40 min")) == (False, True)
+    assert (found.HasField("lasting"), "the oldest is 40 min old" in found.detail) == (False, True)
 
 
 def test_dead_letter_target_without_consumers_raises_a_no_consumer_alert() -> None:

@@ -18,7 +18,6 @@ from raftmq.node.monitoring import diagnostics
 from raftmq.node.monitoring.diagnostics import Explanation, duration
 from raftmq.node.monitoring.group_diagnostics import explain_group, explain_queue
 from raftmq.v1 import groups_pb2, monitoring_pb2, queue_pb2
-from tests.support.messages import says
 from tests.support.monitoring.explaining import PARTITION, TOPIC, snapshot
 
 NOW = 1_000_000_000
@@ -93,7 +92,7 @@ def test_explain_node_suggests_killing_a_hung_process_before_starting_another() 
     assert found is not None
     assert "hangs" in found.cause
     assert commands(found).startswith(" | kill -9 PID | systemctl start raftmq")
-    assert says(found.evidence[0], "full-when-last-reported", value="nearly ")
+    assert "its disk was nearly full when it last reported" in found.evidence[0]
 
 
 @pytest.mark.parametrize("sign_of_life", ["accepts connections", "is heard"])
@@ -139,7 +138,7 @@ def test_explain_node_and_explain_cluster_name_a_slow_disk_and_its_fsync_time() 
     seen = snapshot_with_node_view(slow_sync_ms=1_500)
     found = diagnostics.explain_node(seen, 2)
     assert found is not None
-    assert says(found.cause, "node-disk-is-slow-sync-takes", slow_sync_ms="1.5")
+    assert "a sync takes 1.5 s," in found.cause
     assert diagnostics.explain_cluster(seen).cause == "the disk of node 2 is slow: a sync takes 1.5 s"
 
 
@@ -168,7 +167,7 @@ def test_explain_operation_shows_progress_and_the_cancel_command() -> None:
     )
     found = diagnostics.explain_operation(running, NOW)
     assert (found.cause, found.evidence[1]) == ("the operation is running: waits for orders/0", "3 of 5 replicas moved")
-    assert says(commands(found), "raftmq-cluster-operations-cancel", number=7)
+    assert "raftmq cluster operations cancel 7" in commands(found)
     assert diagnostics.explain_operation(replace(running, state="done", ended_ms=NOW), NOW).level is Level.HEALTHY
 
 
@@ -244,7 +243,7 @@ def test_explain_queue_names_the_cause_of_each_queue_problem_and_suggests_a_comm
 def test_explain_queue_points_to_the_consumer_of_a_long_held_message() -> None:
     described = queue_pb2.DescribeGroupResponse(partitions=[queue_pb2.QueueCounts(ready=5, leased=2)])
     found = explain_queue(described, held_ms=240_000)
-    assert (says(found.cause, "held-message", held_ms="4 min"), "raftmq connection list" in commands(found)) == (
+    assert ("a consumer has held a message for 4 min" in found.cause, "raftmq connection list" in commands(found)) == (
         True,
         True,
     )

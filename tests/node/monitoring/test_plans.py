@@ -14,7 +14,6 @@ from raftmq.node.monitoring.plans.service import MAKERS, PLANS_MAX
 from raftmq.v1 import plans_pb2
 from tests.node.broker.cluster import Node
 from tests.support.broker.authorizer import ADMIN, BILLING, EXCHANGE, allow, called, guarded, refused
-from tests.support.messages import says
 
 __all__ = ["guarded"]
 
@@ -55,7 +54,7 @@ async def test_previewed_admin_change_can_be_applied_only_by_its_creator_while_s
     assert isinstance(await refused(guarded, "Plans.ApplyPlan", apply, ADMIN), UnknownPlan)
     guarded.cluster.image = guarded.cluster.image.replay(RulesSet((Rule("billing", EXCHANGE, "events", 0),)))
     apply.validate_only = False
-    assert says((await refused(guarded, "Plans.ApplyPlan", apply, BILLING)).message, "may-not", caller="billing")
+    assert "billing may not " in (await refused(guarded, "Plans.ApplyPlan", apply, BILLING)).message
 
 
 async def test_user_over_the_limit_of_pending_admin_change_previews_evicts_only_their_own_oldest(guarded: Node) -> None:

@@ -27,7 +27,6 @@ from raftmq.node.replica.tiers.stored_segment import read_segment
 from raftmq.testing.sim.world.memory_store import MemoryStore
 from raftmq.v1 import types_pb2
 from tests.node.storage.build import GENERATION, NODE
-from tests.support.messages import message
 from tests.support.replica.base import GENERATIONS, Log, Written, random_log
 
 pytestmark = pytest.mark.extended
@@ -226,14 +225,14 @@ def test_corrupt_compacted_segment_raises_storage_error() -> None:
         lambda: read_segment_records(log.store, GENERATION, Offset(0), EVERYTHING, Term(1)),
         lambda: found.step(log_start=log.next_offset),
     ):
-        with pytest.raises(StorageError, match=message("record-of-compacted-segment-fails")):
+        with pytest.raises(StorageError, match="a compacted segment fails its checksum"):
             read()
     log.store.write([PutHeld(GENERATION, ((key, value),))])
     found.row = replace(found.row, records=1)
-    with pytest.raises(StorageError, match=message("do-not-match-stored-totals")):
+    with pytest.raises(StorageError, match="do not match its stored totals"):
         found.step(log_start=log.next_offset)
     log.store.write([PutHeld(GENERATION, ((ROW, b"?"),))])
-    with pytest.raises(StorageError, match=message("cannot-be-decoded")):
+    with pytest.raises(StorageError, match="summary of a compacted segment cannot be decoded"):
         read_segment(log.store, GENERATION)
 
 

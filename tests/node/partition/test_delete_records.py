@@ -11,7 +11,6 @@ from raftmq.errors import OffsetOutOfRange, PreconditionFailed
 from raftmq.node.partition.leader.append import Acks
 from raftmq.settings import QueueSettings
 from tests.node.controller.nodes import formed
-from tests.support.messages import message
 from tests.support.replica.deleting_records import delete
 from tests.support.replica.host import GROUP, Partition
 from tests.support.replica.queue_holding import Queue
@@ -98,6 +97,6 @@ def test_delete_records_rejects_unacked_messages_of_a_delete_on_ack_queue(queue:
     queue.do(lead, queue.at(lead).queue_groups.set(keeps, 10_000))
     queue.park([b"parked"])
     queue.produce(lead, b"ready")
-    with pytest.raises(PreconditionFailed, match=message("work-queues-queue-groups-retain", needed=1)):
+    with pytest.raises(PreconditionFailed, match="retain unacknowledged records from offset 1 on"):
         delete(queue, 2)
     assert delete(queue, 1) == 1

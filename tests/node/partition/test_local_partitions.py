@@ -27,7 +27,6 @@ from raftmq.node.partition.leader.append import Ack, Acks
 from raftmq.node.replica.log import EntryCache
 from raftmq.v1 import types_pb2
 from tests.node.controller.nodes import SECOND, formed
-from tests.support.messages import message
 from tests.support.replica.appends import append
 from tests.support.replica.host import GROUP, Partition, batch, error
 
@@ -391,7 +390,7 @@ def test_leadership_transfers_only_to_an_in_sync_replica(partition: Partition) -
     partition.run(100_000)
     with pytest.raises(PreconditionFailed):
         partition.node_core(lead).replicas.transfer(GROUP, NodeId(gone))
-    with pytest.raises(PreconditionFailed, match=message("node-is-already-leader", to=lead)):
+    with pytest.raises(PreconditionFailed, match=f"node {lead} is already the leader"):
         partition.node_core(lead).replicas.transfer(GROUP, NodeId(lead))
     assert partition.node_core(lead).replicas.transfer(GROUP, None) == other
     partition.until(lambda: partition.group(other, GROUP).can_serve(), seconds=2)

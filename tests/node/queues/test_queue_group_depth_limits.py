@@ -25,7 +25,6 @@ from raftmq.settings import NO_LIMIT, DepthLimit, Overflow, QueueSettings
 from raftmq.v1 import types_pb2
 from tests.limits import settings_for
 from tests.node.controller.nodes import formed
-from tests.support.messages import message
 from tests.support.replica.appends import append, request
 from tests.support.replica.queue_calls import ask, publish, receive, tokens_of
 from tests.support.replica.queue_holding import GROUP, Queue
@@ -119,7 +118,7 @@ def test_produce_is_rejected_while_a_queue_group_is_at_its_depth_limit(limited: 
         limited.put(batch(count))
     told = limited.listen()
     with pytest.raises(
-        QueueFull, match=message("queue-group-would-have", group="queue group workers", depth="4 records")
+        QueueFull, match="with this batch queue group workers would have 4 records in its backlog"
     ) as refused:
         limited.put(batch())
     expected = {"measure": "records", "depth": "4", "limit": "3", "overflow": "REJECT", "queue_group": "workers"}
@@ -217,9 +216,7 @@ def test_ack_and_publish_to_a_full_queue_succeeds_unless_it_publishes_more_than_
     for offset, name in ((4, "workers"), (5, "others")):
         assert limited.hand_over(limited.take(1, name), name).base_offset == offset
     claims = limited.take(1)
-    with pytest.raises(
-        QueueFull, match=message("queue-group-would-have", group="queue group workers", depth="6 records")
-    ):
+    with pytest.raises(QueueFull, match="with this batch queue group workers would have 6 records in its backlog"):
         limited.hand_over(claims, results=2)
 
 

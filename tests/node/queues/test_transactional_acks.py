@@ -21,7 +21,6 @@ from raftmq.node.queues.leader_lookup import LocalQueues
 from raftmq.node.queues.outputs import Outputs
 from raftmq.node.queues.settings import SettingsContext
 from raftmq.node.scheduling.scheduler import Scheduler
-from tests.support.messages import message
 from tests.support.replica.verdicts_with_batch import GROUP, SECRET, depths, leased
 from tests.support.replica.world import GROUP as PARTITION
 
@@ -70,7 +69,7 @@ async def test_in_flight_transactional_ack_already_fences_older_producer_epochs(
     assert not answers, "in flight"
     with pytest.raises(FencedProducer):
         setting.world.produce(setting.number, b"late", producer=(SHOP, 4, 0))
-    with pytest.raises(InvalidArgument, match=message("producer-has-transaction-open")):
+    with pytest.raises(InvalidArgument, match="its batches must be transactional"):
         setting.world.produce(setting.number, b"beside it", producer=(SHOP, 5, 0))
     assert await setting.reserve(1, 5) == [], "the transaction is open: nobody need be asked once more"
     setting.end(6)

@@ -32,7 +32,6 @@ from raftmq.node.replica.manager import ReplicaManager
 from raftmq.node.scheduling.scheduler import BUDGET_S, Flow, Scheduler
 from raftmq.testing.sim.world.memory_store import MemoryStore
 from tests.node.storage.build import LogBuilder, put
-from tests.support.messages import message
 
 
 class FakeStore:
@@ -347,7 +346,7 @@ async def test_endless_write_stall_does_not_block_shutdown(monkeypatch: pytest.M
 async def test_read_without_free_file_descriptors_is_not_treated_as_damage() -> None:
     async with running() as bench:
         bench.disk.read_error = StorageExhausted("Too many open files")
-        with pytest.raises(Unavailable, match=message("cannot-be-read-on-this-node")):
+        with pytest.raises(Unavailable, match="cannot be read on this node now"):
             await bench.driver.read_entries(Generation(1), LogIndex(1), LogIndex(2), 100)
         bench.pump.reads.append(ORDER)
         bench.driver.wake()

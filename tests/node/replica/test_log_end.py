@@ -8,7 +8,6 @@ from raftmq.core.records.log_entry import CorruptEntry, chain_follows
 from raftmq.node.io_interfaces import Anchor
 from raftmq.node.replica.log import LogEnd, Proposal
 from tests.node.storage.build import sealed
-from tests.support.messages import message
 
 VOTERS = Membership(frozenset({ReplicaId(NodeId(1), StoreId(11))}))
 
@@ -58,7 +57,7 @@ def test_leader_assigns_offsets_to_new_log_entries_and_chains_their_hashes() -> 
 def test_replicated_entry_must_continue_the_local_hash_chain() -> None:
     end = LogEnd(Anchor(), None)
     outsider = sealed(previous_chain=b"elsewher", kind=EntryKind.NOOP, count=0)
-    with pytest.raises(CorruptEntry, match=message("does-not-continue")):
+    with pytest.raises(CorruptEntry, match="does not continue this replica's log"):
         end.seal(entry(1, EntryKind.NOOP, outsider))
 
 

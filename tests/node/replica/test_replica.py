@@ -14,7 +14,6 @@ from raftmq.errors import (
     OutOfOrderSequence,
 )
 from raftmq.node.partition.leader.append import Acks, PendingAppend
-from tests.support.messages import message
 from tests.support.replica.appends import acked, request
 from tests.support.replica.world import World
 
@@ -193,7 +192,7 @@ def test_pipelined_batches_all_raise_no_leader_during_a_leadership_transfer(worl
     target = next(node.replica for number, node in world.nodes.items() if number != leader)
     world.group(leader).node.transfer_leadership(target, world.time.tick())
     for sequence in (0, 1):
-        with pytest.raises(NoLeader, match=message("leadership-is-being-handed-over")):
+        with pytest.raises(NoLeader, match="leadership is being handed over: try again"):
             world.produce(leader, b"a", producer=(9, 0, sequence))
 
 

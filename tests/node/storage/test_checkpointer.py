@@ -21,7 +21,6 @@ from raftmq.node.storage.rocksdb_options import Tuning
 from raftmq.node.storage.segments.sizes import SegmentSizes
 from tests.node.storage.build import EVERYTHING, NODE, LogBuilder, drop, put, put_row, row, write_past_stalls
 from tests.node.storage.conformance import read_all
-from tests.support.messages import message
 from tests.support.storage.rocks_store import abandon
 
 pytestmark = pytest.mark.extended
@@ -294,7 +293,7 @@ def test_a_failed_sync_of_a_segment_file_stops_the_store(node, monkeypatch):
         raise OSError(5, "Input/output error")
 
     monkeypatch.setattr("raftmq.node.storage.segments.files._Writer.sync", fail)
-    with pytest.raises(StorageError, match=message("segment-file-cannot-be-written")):
+    with pytest.raises(StorageError, match=r"the segment file .* cannot be written"):
         node.fill([1], 60)
     with pytest.raises(StorageError):
         node.store.write([PutReplica(row())])

@@ -24,8 +24,6 @@ from raftmq.node.storage.row_codec import (
     encode_replica,
 )
 from tests.node.storage.build import GENERATION, LogBuilder, row
-from tests.support import messages
-from tests.support.messages import message
 
 pytestmark = pytest.mark.extended
 
@@ -103,9 +101,9 @@ def test_storage_key_of_the_wrong_length_is_rejected(key: bytes) -> None:
 
 
 def test_decoding_a_key_with_another_replicas_storage_id_raises_storage_error() -> None:
-    with pytest.raises(StorageError, match=message("scan-of-generation-returned-key", generation=3, found=4)):
+    with pytest.raises(StorageError, match="a scan of generation 3 returned a key of generation 4"):
         keys.pair_number(keys.pair_key(Generation(4), 1), Generation(3))
-    with pytest.raises(StorageError, match=message("scan-of-generation", generation=3)):
+    with pytest.raises(StorageError, match=r"a scan of generation 3, kind .* returned the out-of-range key"):
         keys.state_suffix(keys.state_key(Generation(4), StateKind.APPLIED, b""), Generation(3), StateKind.APPLIED)
 
 
@@ -146,21 +144,19 @@ def test_replica_row_encoding_is_independent_of_member_order(members: list[Repli
 def test_a_replica_row_of_another_format_is_refused(fmt: int) -> None:
     message = storage_pb2.ReplicaRow.FromString(encode_replica(row()))
     message.format = fmt
-    with pytest.raises(
-        StorageError, match=messages.message("format-but-this-version-reads", format=fmt, replica_format=1)
-    ):
+    with pytest.raises(StorageError, match=f"metadata has format {fmt}, but this version reads 1 and"):
         decode_replica(message.SerializeToString())
 
 
 def test_a_replica_row_with_an_unknown_field_is_refused() -> None:
-    with pytest.raises(StorageError, match=message("not-known")):
+    with pytest.raises(StorageError, match="is not known to this version"):
         decode_replica(encode_replica(row()) + b"\xa0\x06\x01")
 
 
 def test_replica_row_with_a_member_as_both_voter_and_learner_is_rejected() -> None:
     message = storage_pb2.ReplicaRow.FromString(encode_replica(row()))
     message.memberships[0].membership.learners.add(node=1, store=1001)
-    with pytest.raises(StorageError, match=messages.message("invalid-raft-configuration")):
+    with pytest.raises(StorageError, match="has an invalid Raft configuration"):
         decode_replica(message.SerializeToString())
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import os
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -21,7 +22,6 @@ from raftmq.node.storage.rocksdb_wrapper import Database
 from raftmq.node.storage.sync_checkpoint import read_marker
 from raftmq.node.storage.verify import verify
 from tests.node.storage.build import NODE, row
-from tests.support.messages import message, says
 from tests.support.storage.rocks_store import abandon
 
 pytestmark = pytest.mark.extended
@@ -148,7 +148,7 @@ def test_data_directory_owned_by_another_user_is_rejected_without_creating_a_new
     path.chmod(0o777)
     owners[path] = OTHER_USER
     monkeypatch.setattr(os, "geteuid", lambda: OTHER_USER + 1)
-    with pytest.raises(StorageRefused, match=message("belongs-to-user")):
+    with pytest.raises(StorageRefused, match="but this process runs as"):
         RocksStore(path, node=NODE)
     assert not (path / "data").exists()
 
@@ -158,7 +158,7 @@ def test_world_writable_data_directory_with_another_users_file_is_rejected(path:
     path.chmod(0o777)
     planted = path / "db" / "CURRENT"
     owners[planted] = OTHER_USER
-    with pytest.raises(StorageRefused, match=message("could-be-written-by-other", path2=planted, owner=OTHER_USER)):
+    with pytest.raises(StorageRefused, match=f"and {re.escape(str(planted))} belongs to user {OTHER_USER}:"):
         RocksStore(path, node=NODE)
 
 
@@ -174,24 +174,24 @@ def test_symlinked_data_directory_or_database_is_rejected(path: Path, tmp_path: 
     RocksStore(path, node=NODE).close()
     link = tmp_path / "link"
     link.symlink_to(path)
-    with pytest.raises(StorageRefused, match=message("not-symbolic-link")):
+    with pytest.raises(StorageRefused, match="cannot be used as a data directory"):
         RocksStore(link, node=NODE)
     (path / "db").rename(tmp_path / "elsewhere")
     (path / "db").symlink_to(tmp_path / "elsewhere")
-    with pytest.raises(StorageRefused, match=message("symbolic-link-replace")):
+    with pytest.raises(StorageRefused, match="is a symbolic link: replace it"):
         RocksStore(path, node=NODE)
 
 
 def test_regular_file_is_rejected_as_a_data_directory(tmp_path: Path) -> None:
     (tmp_path / "file").touch()
-    with pytest.raises(StorageRefused, match=message("not-symbolic-link")):
+    with pytest.raises(StorageRefused, match="cannot be used as a data directory"):
         RocksStore(tmp_path / "file", node=NODE)
 
 
 def test_data_directory_of_another_node_is_rejected(path: Path) -> None:
     store = RocksStore(path, node=NODE)
     store.close()
-    with pytest.raises(StorageRefused, match=message("data-directory-of-node-not", node=1, node2=2)):
+    with pytest.raises(StorageRefused, match="data directory of node 1, not of node 2:"):
         RocksStore(path, node=NodeId(2))
     again = RocksStore(path, node=NODE)
     assert again.identity.boot_count == store.identity.boot_count + 1
@@ -200,11 +200,11 @@ def test_data_directory_of_another_node_is_rejected(path: Path) -> None:
 
 def test_data_directory_in_use_is_rejected(path: Path) -> None:
     store = RocksStore(path, node=NODE)
-    with pytest.raises(StorageRefused, match=message("in-use-by-running-process")):
+    with pytest.raises(StorageRefused, match="is in use by a running process"):
         RocksStore(path, node=NODE)
     child = subprocess.run([sys.executable, "-c", OPEN, str(path)], capture_output=True, text=True, check=False)
     assert child.returncode != 0
-    assert says(child.stderr, "in-use-by-running-process")
+    assert "is in use by a running process" in child.stderr
     store.close()
     subprocess.run([sys.executable, "-c", OPEN, str(path)], check=True)
 
@@ -225,7 +225,7 @@ def test_data_directory_with_a_newer_format_is_rejected(path: Path) -> None:
     edit_identity(path, b"\0\3 something newer")
     with pytest.raises(
         StorageRefused,
-        match=message("has-format-but-this-version-reads", fmt=3, store_format=1, segmented_store_format=2),
+        match="directory has format 3, but this version reads 1 and 2:",
     ):
         RocksStore(path, node=NODE)
 
@@ -249,14 +249,14 @@ def test_corrupt_replica_metadata_prevents_startup(path: Path) -> None:
 def test_database_without_a_node_identity_is_rejected(path: Path) -> None:
     RocksStore(path, node=NODE).close()
     edit_identity(path, None)
-    with pytest.raises(StorageRefused, match=message("has-no-node-identity")):
+    with pytest.raises(StorageRefused, match="has no node identity, so it has lost"):
         RocksStore(path, node=NODE)
 
 
 def test_data_directory_with_a_sync_checkpoint_file_but_no_database_is_rejected(path: Path, tmp_path: Path) -> None:
     RocksStore(path, node=NODE).close()
     (path / "db").rename(tmp_path / "gone")
-    with pytest.raises(StorageRefused, match=message("has-sync-checkpoint-file")):
+    with pytest.raises(StorageRefused, match=r"has a sync checkpoint .* but no database"):
         RocksStore(path, node=NODE)
     assert not (path / "db").exists()
 
@@ -271,7 +271,7 @@ def test_database_without_current_and_manifest_is_rejected_and_not_recreated(pat
     RocksStore(path, node=NODE).close()
     for file in [path / "db" / "CURRENT", *path.glob("db/MANIFEST-*")]:
         file.unlink()
-    with pytest.raises(StorageRefused, match=message("cannot-be-opened")):
+    with pytest.raises(StorageRefused, match="cannot be opened:"):
         RocksStore(path, node=NODE)
     assert not (path / "db" / "CURRENT").exists()
 

@@ -18,7 +18,6 @@ from raftmq.node.storage.rocksdb_store import RocksStore
 from raftmq.node.storage.sync_checkpoint import Marker, MarkerRecord, read_marker
 from tests.node.storage.build import GENERATION, NODE, LogBuilder, put, put_row, row, write_past_stalls
 from tests.node.storage.conformance import read_all
-from tests.support.messages import says
 from tests.support.storage.rocks_store import abandon
 
 TERM = 6
@@ -112,7 +111,7 @@ def test_damaged_write_ahead_log_flags_all_replicas_for_possible_data_loss(
     store = RocksStore(path, node=NODE)
     assert len(read_all(store)) < 50
     assert store.identity.suspect
-    assert says(store.suspect_reason or "", "sync-checkpoint-records-synced-writes")
+    assert "synced writes, but the database holds" in (store.suspect_reason or "")
     assert store.identity.lost is not None
     assert store.identity.lost.group == 8
     assert store.identity.lost.term == TERM + 1

@@ -18,7 +18,6 @@ from raftmq.node.storage.rocksdb_store import RocksStore
 from raftmq.node.storage.sync_checkpoint import Marker, read_marker
 from tests.node.storage.build import NODE, mixed_log, put
 from tests.node.storage.conformance import read_all
-from tests.support.messages import message
 
 pytestmark = pytest.mark.extended
 
@@ -79,7 +78,7 @@ def test_write_stalls_without_disk_space_and_succeeds_once_there_is_some(
     store.sync()
     setattr(system, lacks, 0)
     for _ in range(3):
-        with pytest.raises(StorageStalled, match=message("no-space-left")):
+        with pytest.raises(StorageStalled, match="no space left on the file system"):
             store.write([put(log.entries[2:])])
     assert read_all(store) == log.entries[:2]
     with pytest.raises(StorageExhausted):
@@ -97,7 +96,7 @@ def test_store_on_a_full_disk_fails_to_open_and_changes_no_files(
     RocksStore(path, node=NODE).close()
     before = sorted(path.rglob("*"))
     setattr(system, lacks, 0)
-    with pytest.raises(StorageExhausted, match=message("free-disk-space")):
+    with pytest.raises(StorageExhausted, match="free disk space or inodes"):
         RocksStore(path, node=NODE)
     assert sorted(path.rglob("*")) == before
     setattr(system, lacks, None)
@@ -123,7 +122,7 @@ def test_enospc_during_a_sync_stops_the_store_and_a_reopen_recovers(
         store.write([put(log.entries[2:])])
         with pytest.raises(StorageExhausted):
             store.sync()
-    with pytest.raises(StorageExhausted, match=message("after-earlier-failure")):
+    with pytest.raises(StorageExhausted, match="unusable after an earlier failure"):
         store.write([])
     store.close()
     again = RocksStore(path, node=NODE)

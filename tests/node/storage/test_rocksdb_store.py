@@ -32,7 +32,6 @@ from tests.node.storage.build import (
     write_past_stalls,
 )
 from tests.node.storage.conformance import Harness, StoreConformance, read_all
-from tests.support.messages import message
 from tests.support.storage.rocks_store import abandon
 
 pytestmark = pytest.mark.extended
@@ -101,7 +100,7 @@ def assert_dead(store: RocksStore) -> None:
         lambda: store.state(GENERATION, StateKind.APPLIED),
     ]
     for call in calls:
-        with pytest.raises(StorageError, match=message("after-earlier-failure")):
+        with pytest.raises(StorageError, match="unusable after an earlier failure"):
             call()
 
 
@@ -119,7 +118,7 @@ def test_rocksdb_store_rejects_all_calls_after_a_failed_write(path: Path, monkey
 
     with monkeypatch.context() as patch:
         patch.setattr(Database, "batch", poisoned)
-        with pytest.raises(StorageError, match=message("write-failed")):
+        with pytest.raises(StorageError, match="a write failed"):
             store.write([put(log.entries[2:])])
     assert_dead(store)
     store.close()
@@ -134,7 +133,7 @@ def test_failed_write_of_the_sync_checkpoint_file_stops_the_store(path: Path) ->
     store.write([put_row(term=1)])
     store.sync()
     os.close(store._marker._descriptor)
-    with pytest.raises(StorageError, match=message("sync-checkpoint-file-that-records")):
+    with pytest.raises(StorageError, match=r"the sync checkpoint .* cannot be synced"):
         store.settle()
     assert_dead(store)
     with pytest.raises(OSError, match="Bad file descriptor"):
@@ -182,7 +181,7 @@ def test_failed_flush_on_close_is_reported(path: Path) -> None:
     log = mixed_log(4)
     store.write([put(log.entries)])
     store._database._rocks.cancel_all_background(True)
-    with pytest.raises(StorageError, match=message("flush-of-column-family-failed", family="log")):
+    with pytest.raises(StorageError, match="a flush of column family log failed"):
         store.close()
     again = RocksStore(path, node=NODE)
     assert read_all(again) == log.entries
@@ -202,10 +201,10 @@ def test_payload_of_another_batch_fails_its_checksum(store: RocksStore) -> None:
     log = mixed_log(4)
     store.write([put(log.entries)])
     forge(store, Family.PAYLOAD, pair_key(GENERATION, 3), log.entries[1].payload)
-    with pytest.raises(StorageError, match=message("offset-fails-checksum", base=3)):
+    with pytest.raises(StorageError, match="payload of the batch at offset 3 fails its checksum"):
         store.read_batches(GENERATION, Offset(0), Offset(9), EVERYTHING)
     assert len(store.read_batches(GENERATION, Offset(0), Offset(3), EVERYTHING)) == 1
-    with pytest.raises(StorageError, match=message("payload-checksum-mismatch")):
+    with pytest.raises(StorageError, match="log entry payload checksum mismatch"):
         store.read_entries(GENERATION, LogIndex(1), LogIndex(4), EVERYTHING)
 
 
@@ -215,9 +214,9 @@ def test_missing_payload_fails_both_batch_and_entry_reads(store: RocksStore) -> 
     batch = store._database.batch()
     batch.delete(Family.PAYLOAD, pair_key(GENERATION, 3))
     store._database.write(batch)
-    with pytest.raises(StorageError, match=message("batch-payload-with-key")):
+    with pytest.raises(StorageError, match=r"the batch payload with key .* is missing"):
         store.read_batches(GENERATION, Offset(0), Offset(9), EVERYTHING)
-    with pytest.raises(StorageError, match=message("batch-payload-with-key")):
+    with pytest.raises(StorageError, match=r"the batch payload with key .* is missing"):
         store.read_entries(GENERATION, LogIndex(1), LogIndex(4), EVERYTHING)
 
 
@@ -226,7 +225,7 @@ def test_log_entry_stored_under_the_wrong_index_is_rejected(store: RocksStore) -
     log.noop()
     store.write([put(log.entries[:4])])
     forge(store, Family.LOG, pair_key(GENERATION, 9), log.entries[4].row)
-    with pytest.raises(StorageError, match=message("key-of-log-entry-holds-entry", index=9, index2=5)):
+    with pytest.raises(StorageError, match="log entry 9 holds entry 5 instead"):
         list(store.scan_headers(GENERATION, LogIndex(1)))
 
 
@@ -236,17 +235,17 @@ def test_gap_in_the_offset_index_raises_storage_error(store: RocksStore) -> None
     batch.delete(Family.OFFSETS, pair_key(GENERATION, 3))
     store._database.write(batch)
     for offset in (0, 3, 5):
-        with pytest.raises(StorageError, match=message("no-batch-holds-offset")):
+        with pytest.raises(StorageError, match="no batch holds offset"):
             store.read_batches(GENERATION, Offset(offset), Offset(9), EVERYTHING)
 
 
 def test_a_replica_row_under_the_key_of_another_group_is_refused(path: Path) -> None:
     store = RocksStore(path, node=NODE)
     forge(store, Family.RAFT, group_key(GroupId(6)), encode_replica(row(5)))
-    with pytest.raises(StorageError, match=message("stored-for-raft-group-belongs", key=6, group=5)):
+    with pytest.raises(StorageError, match="stored for Raft group 6 belongs to Raft group 5"):
         store.replicas()
     store.close()
-    with pytest.raises(StorageRefused, match=message("stored-for-raft-group-belongs", key=6, group=5)):
+    with pytest.raises(StorageRefused, match="stored for Raft group 6 belongs to Raft group 5"):
         RocksStore(path, node=NODE)
 
 

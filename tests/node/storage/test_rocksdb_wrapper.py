@@ -23,7 +23,6 @@ from raftmq.node.storage.rocksdb_store import RocksStore
 from raftmq.node.storage.rocksdb_wrapper import Database
 from tests.node.storage.build import EVERYTHING, GENERATION, NODE, LogBuilder, mixed_log, put
 from tests.node.storage.conformance import read_all
-from tests.support.messages import message
 from tests.support.storage.rocks_store import remove_parity
 
 pytestmark = pytest.mark.extended
@@ -182,7 +181,7 @@ def test_rocksdb_cursor_raises_on_a_key_outside_its_range(database: Database) ->
     with database.scan(Family.LOG, number(0), number(9)) as cursor:
         cursor._end = number(3)
         assert [cursor.next() for _ in range(3)] == [(number(at), b"value") for at in range(3)]
-        with pytest.raises(StorageError, match=message("out-of-range-key")):
+        with pytest.raises(StorageError, match=r"a RocksDB scan of .* returned the out-of-range key"):
             cursor.next()
 
 
@@ -337,7 +336,7 @@ def test_rocksdb_close_invalidates_cursors_and_leaves_an_empty_wal(tmp_path: Pat
     with database.scan(Family.LOG, number(0), number(9)) as cursor:
         assert cursor.next() is not None
         database.close()
-        with pytest.raises(StorageError, match=message("rocksdb-store-was-closed-during")):
+        with pytest.raises(StorageError, match="was closed during a scan"):
             cursor.next()
     assert sum(path.stat().st_size for path in (tmp_path / "db").glob("*.log")) == 0
     Database(tmp_path / "db", Tuning(), create=False).close()

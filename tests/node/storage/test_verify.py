@@ -21,7 +21,6 @@ from raftmq.node.storage.rocksdb_store import RocksStore
 from raftmq.node.storage.verify import Report, Severity, verify
 from tests.node.storage.build import NODE
 from tests.node.storage.whole_disk import GROUPS, TRIMMED, TRIMMED_TO, make_disk, real_log
-from tests.support.messages import message, says
 from tests.support.storage.verify import errors, flip, write
 
 pytestmark = pytest.mark.extended
@@ -105,7 +104,7 @@ def test_verify_accepts_a_torn_record_at_the_end_of_the_wal(killed: Path, tmp_pa
     wal.write_bytes(content + content[:40])
     report = verify(path)
     assert report.is_sound
-    assert any(says(note, "does-not-end-with-whole-record") for note in notes(report))
+    assert any("log does not end with a whole record" in note for note in notes(report))
 
 
 def test_verify_passes_with_a_note_if_stored_log_data_belongs_to_no_replica(flushed: Path, tmp_path: Path) -> None:
@@ -126,7 +125,7 @@ def test_verify_accepts_a_partly_received_snapshot(flushed: Path, tmp_path: Path
     store.close()
     report = verify(path)
     assert report.is_sound
-    assert any(says(note, "snapshot-was-being-received") for note in notes(report))
+    assert any("a snapshot was being received" in note for note in notes(report))
     assert not any("belongs to no replica" in note for note in notes(report))
 
 
@@ -143,27 +142,27 @@ def test_verify_notes_loose_permissions_and_foreign_files(flushed: Path, tmp_pat
 
 
 def test_verify_rejects_a_path_that_is_not_a_data_directory(tmp_path: Path) -> None:
-    with pytest.raises(StorageRefused, match=message("there-is-no-directory")):
+    with pytest.raises(StorageRefused, match="there is no directory"):
         verify(tmp_path / "nothing")
     file = tmp_path / "file"
     file.write_text("")
-    with pytest.raises(StorageRefused, match=message("there-is-no-directory")):
+    with pytest.raises(StorageRefused, match="there is no directory"):
         verify(file)
-    with pytest.raises(StorageRefused, match=message("not-raftmq-data-directory")):
+    with pytest.raises(StorageRefused, match="is not a raftmq data directory"):
         verify(tmp_path)
     assert sorted(child.name for child in tmp_path.iterdir()) == ["file"]
 
 
 def test_verify_rejects_a_symbolic_link(flushed: Path, tmp_path: Path) -> None:
     (tmp_path / "link").symlink_to(flushed)
-    with pytest.raises(StorageRefused, match=message("not-symbolic-link")):
+    with pytest.raises(StorageRefused, match="cannot be used as a data directory"):
         verify(tmp_path / "link")
 
 
 def test_verify_rejects_the_data_directory_of_a_running_node(tmp_path: Path) -> None:
     store = RocksStore(tmp_path / "data", node=NODE)
     try:
-        with pytest.raises(StorageRefused, match=message("in-use-by-running-process")):
+        with pytest.raises(StorageRefused, match="is in use by a running process"):
             verify(tmp_path / "data")
     finally:
         store.close()
@@ -237,14 +236,14 @@ def test_verify_detects_a_flipped_bit_in_the_write_ahead_log(killed: Path, tmp_p
     written = len(wal.read_bytes().rstrip(b"\0"))
     flip(wal, written * (2 * part + 1) // (2 * SLICES))
     report = verify(path)
-    assert any(says(error, "synced-writes-are-missing") for error in errors(report)), errors(report)
+    assert any("synced writes are missing:" in error for error in errors(report)), errors(report)
 
 
 def test_verify_detects_a_truncated_or_missing_write_ahead_log(killed: Path, tmp_path: Path) -> None:
     path = copied(killed, tmp_path)
     wal = largest(path, "*.log")
     wal.write_bytes(wal.read_bytes()[: wal.stat().st_size // 2])
-    assert any(says(error, "synced-writes-are-missing") for error in errors(verify(path)))
+    assert any("synced writes are missing:" in error for error in errors(verify(path)))
     wal.unlink()
     assert not verify(path).is_sound
 
@@ -268,7 +267,7 @@ def test_verify_command_accepts_one_corrupt_copy_in_the_sync_checkpoint_file_but
     assert verify(path).is_sound
     assert any("slot 2" in note for note in notes(verify(path)))
     flip(path / "marker", 20)
-    assert any(says(error, "cannot-check-whether-synced-writes") for error in errors(verify(path)))
+    assert any("cannot check whether synced writes are missing" in error for error in errors(verify(path)))
 
 
 def test_verify_command_detects_a_sync_checkpoint_file_copied_from_another_disk(
@@ -276,7 +275,7 @@ def test_verify_command_detects_a_sync_checkpoint_file_copied_from_another_disk(
 ) -> None:
     path = copied(flushed, tmp_path)
     shutil.copy(killed / "marker", path / "marker")
-    assert any(says(error, "belongs-to-store") for error in errors(verify(path)))
+    assert any("but the database belongs to store" in error for error in errors(verify(path)))
 
 
 ENTRIES = real_log(40, seed=GROUP)
@@ -353,8 +352,8 @@ def test_verify_detects_a_term_or_commit_index_that_contradicts_the_log(flushed:
     store.write([PutReplica(replace(row, hard_state=HardState(Term(1)), commit_index=LogIndex(99)))])
     store.close()
     found = errors(verify(path))
-    assert any(says(error, "term-is-but-log-has-entries", term=1, term2=3) for error in found)
-    assert any(says(error, "entries-up-to-were-committed", commit_index=99, index=40) for error in found)
+    assert any("the replica's term is 1, but its log has entries of term 3" in error for error in found)
+    assert any("entries up to 99 were committed, but the log ends at 40" in error for error in found)
 
 
 def test_verify_command_reports_a_checksum_mismatch_if_a_trimmed_logs_starting_hash_is_wrong(
@@ -364,13 +363,13 @@ def test_verify_command_reports_a_checksum_mismatch_if_a_trimmed_logs_starting_h
     store = RocksStore(path, node=NODE)
     store.write([PutReplica(replace(store.replicas()[2], anchor=Anchor(offset=Offset(1))))])
     store.close()
-    assert any(says(error, "checksum-of-log-does-not-match", index=TRIMMED_TO) for error in errors(verify(path)))
+    assert any(f"checksum of the log does not match at entry {TRIMMED_TO}" in error for error in errors(verify(path)))
 
 
 def test_verify_detects_undecodable_producer_state(flushed: Path, tmp_path: Path) -> None:
     path = copied(flushed, tmp_path)
     write(path, PutState(GENERATION, StateKind.PRODUCER, b"short", b"\xff\xff"))
-    assert any(says(error, "derived-state-cannot-be-read") for error in errors(verify(path)))
+    assert any("derived state cannot be read" in error for error in errors(verify(path)))
 
 
 def test_verify_caps_the_errors_reported_per_replica(flushed: Path, tmp_path: Path) -> None:

@@ -23,7 +23,6 @@ from raftmq.node.transport.wire import http2_connection as http2
 from raftmq.node.transport.wire.http2_connection import CALL_WINDOW, NUMBER_MAX, PREFACE, Pings
 from raftmq.node.transport.wire.inbound import InboundCall, InboundConnection, Method, Request
 from raftmq.node.transport.wire.outbound import CallRefused, OutboundCall, OutboundConnection, ask
-from tests.support.messages import message, says
 from tests.support.transport.wire import GREETING, REQUEST, Wire, dialled, echoing, framed, opening
 
 pytestmark = pytest.mark.extended
@@ -185,7 +184,7 @@ VIOLATIONS = {
 async def test_http2_protocol_violation_closes_the_connection_and_its_calls(name):
     wire = echoing()
     wire.connection.data_received(VIOLATIONS[name])
-    assert says(wire.connection.reason, "violated-http-2-protocol")
+    assert "violated the HTTP/2 protocol" in wire.connection.reason
     assert not wire.connection.calls
     assert wire.take()[-17:][3] == frames.GoAwayFrame.type
 
@@ -253,7 +252,7 @@ async def test_peer_that_pings_without_reading_responses_is_disconnected(monkeyp
     wire.connection.data_received(GREETING)
     wire.connection.pause_writing()
     wire.connection.data_received(frames.PingFrame(0).serialize() * 11)
-    assert says(wire.connection.reason, "without-reading-responses")
+    assert "keeps sending frames without reading" in wire.connection.reason
 
 
 async def test_unread_responses_do_not_replenish_the_flow_control_window():
@@ -269,7 +268,7 @@ async def test_unread_responses_do_not_replenish_the_flow_control_window():
     await asyncio.sleep(0)
     assert wire.take() == http2.window_update(1, CALL_WINDOW)
     wire.connection.data_received(part * 9)
-    assert says(wire.connection.reason, "beyond-flow-control-window")
+    assert "received data after the end of a call" in wire.connection.reason
     await waits
 
 
@@ -311,7 +310,7 @@ async def test_the_http_status_of_a_proxy_is_mapped_and_shown(http, code, body):
     call = OutboundCall(wire.connection, "/a/B")
     page = frames.DataFrame(1, body, flags=["END_STREAM"]).serialize()
     wire.connection.data_received(response(1, http) + page if body else response(1, http, "END_STREAM"))
-    with pytest.raises(RaftmqError, match=message("proxy-or-another-server-answered", headers=http)) as raised:
+    with pytest.raises(RaftmqError, match=f"answered with HTTP status {http}") as raised:
         await call.answer()
     assert (raised.value.metadata["grpc_code"], raised.value.outcome) == (code, Outcome.UNKNOWN)
     assert wire.connection.takes_calls
@@ -385,7 +384,7 @@ async def test_any_received_byte_resets_the_ping_timeout():
     for _ in range(3):
         assert not wire.connection.reason
         wire.connection._take_turn()
-    assert says(wire.connection.reason, "ping-was-not-answered")
+    assert "a ping was not answered within" in wire.connection.reason
 
 
 async def test_http2_connection_tolerates_more_missed_pings_under_overload_before_timing_out():

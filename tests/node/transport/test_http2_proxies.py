@@ -16,7 +16,6 @@ from raftmq.node.io_interfaces import Channel
 from raftmq.node.transport import peer_stream
 from raftmq.node.transport.peer_rpc_client import FORWARD_CONNECTIONS_MAX, ForwardChannel
 from raftmq.node.transport.wire.http2_connection import HEAD, PREFACE, Pings
-from tests.support.messages import message
 
 from .nodes import CLUSTER, TIMEOUT_S, Node, dial_directly
 from .relay import Relay
@@ -140,7 +139,7 @@ async def test_calls_beyond_the_stream_limit_use_more_connections_until_the_load
 
 async def test_number_of_forwarding_connections_is_bounded(upstream: Upstream, channel: ForwardChannel) -> None:
     polls = await upstream.polls(channel, FORWARD_CONNECTIONS_MAX * STREAMS_MAX)
-    with pytest.raises(Unavailable, match=message("limit-of-streams", limit=STREAMS_MAX)) as raised:
+    with pytest.raises(Unavailable, match=f"connections are at their limit of {STREAMS_MAX} streams") as raised:
         await call(channel, b"produce")
     assert raised.value.outcome is Outcome.NOT_APPLIED
     upstream.release.set()
@@ -194,7 +193,7 @@ async def test_unresponsive_peer_behind_a_proxy_fails_calls_with_unknown_outcome
         await upstream.arrived.get()
         ups = len(one.recorder.ups)
         upstream.proxy.is_black_hole = True
-        with pytest.raises(Unavailable, match=message("does-not-answer-behind-proxy")) as raised:
+        with pytest.raises(Unavailable, match="does not answer behind its proxy") as raised:
             await poll
         assert raised.value.outcome is Outcome.UNKNOWN
         assert not one.transport.is_connected(TWO)

@@ -18,8 +18,6 @@ from raftmq.node.transport.liveness_probe import ProbeResult, probe
 from raftmq.node.transport.peer_stream import BOOT_METADATA
 from raftmq.node.transport.wire import inbound
 from raftmq.node.transport.wire.grpc_call import MAX_MESSAGE_BYTES
-from tests.support import messages
-from tests.support.messages import says
 
 from .library import OPTIONS
 from .nodes import CLUSTER, TIMEOUT_S, Node, RawCall, append, heartbeat, hello, info, open_stream
@@ -111,7 +109,7 @@ async def test_peer_streams_are_rejected_before_the_cluster_is_formed(node: Node
     call = open_stream(channel)
     await call.write(hello(cluster_id=""))
     assert await code(call) is REFUSED
-    assert says(str(await call.details()), "not-in-cluster-yet")
+    assert "is not in a cluster yet" in str(await call.details())
     node.server.cluster_id = CLUSTER
     await accepted(channel, hello())
 
@@ -131,7 +129,7 @@ async def test_peer_handshake_with_a_lower_boot_count_than_seen_before_is_reject
     call = open_stream(channel)
     await call.write(hello(boot=4))
     assert await code(call) is REFUSED
-    assert says(str(await call.details()), "boot-count-of-node-is-stale", boot=4, node=1)
+    assert "boot count 4 of node 1 is stale" in str(await call.details())
 
 
 async def test_peer_handshake_with_a_lower_boot_count_is_accepted_if_the_node_has_a_new_disk(
@@ -198,7 +196,7 @@ async def test_oversize_peer_message_ends_only_its_stream(node: Node, channel: a
 async def test_peer_server_fails_to_start_on_a_port_in_use(node: Node) -> None:
     second = Node(3)
     second.port = node.port
-    with pytest.raises(OSError, match=messages.message("cannot-listen")):
+    with pytest.raises(OSError, match="cannot listen on"):
         await second.start()
 
 

@@ -21,7 +21,6 @@ from raftmq.node.transport.send_queue import OutboxLimits
 from raftmq.node.transport.wire import inbound as serving
 from raftmq.node.transport.wire.grpc_call import Call
 from raftmq.node.transport.wire.http2_connection import Pings
-from tests.support.messages import says
 
 from .nodes import CLUSTER, TIMEOUT_S, Node, append, heartbeat, reply
 from .relay import Relay
@@ -220,7 +219,7 @@ async def test_peer_listener_closes_a_half_open_connection(monkeypatch: pytest.M
         connections = [stream.connection for stream in link.two.server._streams.values()]
         link.relay.forward.clear()
         for connection in connections:
-            assert says(await asyncio.wait_for(connection.ended, TIMEOUT_S), "ping-was-not-answered")
+            assert "a ping was not answered within" in await asyncio.wait_for(connection.ended, TIMEOUT_S)
 
 
 async def test_idle_peer_link_stays_up(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -19,7 +19,6 @@ from raftmq.node.transport import resolver
 from raftmq.node.transport.liveness_probe import ProbeResult, probe
 from raftmq.node.transport.peer_rpc_client import accepts_connections
 from raftmq.node.transport.resolver import Resolver
-from tests.support.messages import message
 from tests.support.transport.shared_port import _nodes
 
 from .nodes import CLUSTER, TIMEOUT_S, Node
@@ -124,5 +123,5 @@ async def test_cached_address_survives_a_dns_failure_but_not_name_removal(prompt
 
 
 async def test_invalid_host_name_raises_unavailable(pair: tuple[Node, Node]) -> None:
-    with pytest.raises(Unavailable, match=message("cannot-resolve")):
+    with pytest.raises(Unavailable, match="cannot resolve"):
         await pair[0].transport.identify("a..b", 1, peer_pb2.IdentifyRequest(), TIMEOUT_S)

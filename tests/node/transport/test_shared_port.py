@@ -15,7 +15,6 @@ from raftmq.node.io_interfaces import Channel
 from raftmq.node.net.tls_sniffing import CLIENTS_KEPT_S, PlainTextClients, SharedPort, origin
 from raftmq.node.transport.liveness_probe import ProbeResult, probe
 from raftmq.node.transport.tls_compatibility_check import CutOff, check_encryption
-from tests.support.messages import message
 from tests.support.transport.shared_port import _nodes
 
 from .nodes import CLUSTER, TIMEOUT_S, Node, append
@@ -71,7 +70,7 @@ async def test_node_refuses_to_start_with_tls_settings_that_would_isolate_it(
     async with _nodes(tmp_path, *kinds) as nodes:
         config = _config(nodes, tls)
         if refused:
-            with pytest.raises(CutOff, match=message("running-nodes-accept", others="1, 2")):
+            with pytest.raises(CutOff, match=r"but running nodes \(1, 2\) accept only"):
                 await check_encryption(config)
         else:
             await check_encryption(config)

@@ -21,7 +21,6 @@ from raftmq.node.io_interfaces import Channel
 from raftmq.node.transport.liveness_probe import ProbeResult, probe
 from raftmq.node.transport.peer_rpc_client import identify
 from tests.common.tls.files import node_pems, write_node
-from tests.support.messages import says
 from tests.support.transport.tls import AUTHORITY, secured
 
 from .nodes import CLUSTER, TIMEOUT_S, Node, heartbeat, hello, open_stream
@@ -118,7 +117,7 @@ async def test_peer_calls_require_the_certificate_of_the_calling_node(nodes: tup
             if names == (node_name(3, CLUSTER),):  # the others are refused before they have said anything
                 await stream.write(hello(1, to_node=2))
             assert await stream.code() is grpc.StatusCode.FAILED_PRECONDITION
-            assert says(str(await stream.details()), "certificate-is-issued")
+            assert "but its certificate is issued for" in str(await stream.details())
     assert two.recorder.frames == []
 
 
@@ -132,7 +131,7 @@ async def test_removed_node_is_denied_every_peer_rpc_except_identify(nodes: tupl
             if method.name != "Identify":
                 call = channel.stream_stream(f"/{service.full_name}/{method.name}", None, None)(timeout=TIMEOUT_S)
                 assert await call.code() is grpc.StatusCode.FAILED_PRECONDITION
-                assert says(str(await call.details()), "node-was-removed-from-cluster", node=1)
+                assert "node 1 was removed from the cluster: stop it" in str(await call.details())
         asked = peer_pb2.IdentifyRequest(**{"from": peer_pb2.ReplicaId(node=1)})
         assert (await peer_pb2_grpc.PeerStub(channel).Identify(asked, timeout=TIMEOUT_S)).me.node == 2
     async with _channel(two, "x", node_name(1, CLUSTER), node_name(3, CLUSTER)) as channel:

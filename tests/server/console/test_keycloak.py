@@ -25,7 +25,6 @@ from raftmq.errors import PermissionDenied
 from tests.integration.clusters import configuration, free_ports
 from tests.server.console.conftest import window
 from tests.support.integration.logins import PASSWORD, Home, running
-from tests.support.messages import message
 from tests.support.openid import trusted_certificate
 from tools.manual import ROOT
 
@@ -116,10 +115,11 @@ def home(chromium: str, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Ho
 
 
 @pytest.mark.parametrize(
-    ("user", "outcome"), [("ada", "Logged in as corp:ada@example.com"), ("eve", message("email-address-is-unverified"))]
+    ("user", "outcome"),
+    [("ada", "Logged in as corp:ada@example.com"), ("eve", "has not verified the user's email address")],
 )
 async def test_keycloak_browser_login_requires_a_verified_email(
-    home: Home, chromium: str, user: str, outcome: Any
+    home: Home, chromium: str, user: str, outcome: str
 ) -> None:
     async with window(chromium, console(home)) as page:
         await page.goto("/")

@@ -17,7 +17,6 @@ from raftmq.common.auth.token_identity import Identity, Issuer
 from raftmq.config.token_issuers import ConsoleLogin
 from raftmq.errors import Overloaded, Unauthenticated, Unavailable
 from raftmq.server.console.openid import LOGINS_MAX, RESPONSE_BYTES_MAX, Attempt, Provider
-from tests.support.messages import message
 from tests.support.openid import Scripted, serving, trusted_certificate
 
 pytestmark = pytest.mark.extended
@@ -74,21 +73,21 @@ async def test_user_info_is_not_needed_for_a_complete_id_token_and_never_overrid
 @pytest.mark.parametrize(
     ("claims", "user_info", "reason"),
     [
-        ({}, EMAIL | {"sub": "2"}, "user-info-about-another-user"),
-        ({}, EMAIL | {"sub": None}, "user-info-about-another-user"),
-        ({}, {}, "token-has-no-name-claim"),  # a person does not get a name from the fallback claim
-        ({}, EMAIL | {"email_verified": False}, "email-address-is-unverified"),
-        ({"email": "ada@example.com"}, {"email_verified": False}, "email-address-is-unverified"),
-        ({"email_verified": True}, EMAIL | {"email_verified": False}, "email-address-is-unverified"),
-        (EMAIL | {"email_verified": False}, EMAIL, "email-address-is-unverified"),
-        (EMAIL | {"email_verified": None}, EMAIL, "email-address-is-unverified"),
+        ({}, EMAIL | {"sub": "2"}, "is about another user"),
+        ({}, EMAIL | {"sub": None}, "is about another user"),
+        ({}, {}, "the token has no claim"),  # a person does not get a name from the fallback claim
+        ({}, EMAIL | {"email_verified": False}, "has not verified the user's email address"),
+        ({"email": "ada@example.com"}, {"email_verified": False}, "has not verified the user's email address"),
+        ({"email_verified": True}, EMAIL | {"email_verified": False}, "has not verified the user's email address"),
+        (EMAIL | {"email_verified": False}, EMAIL, "has not verified the user's email address"),
+        (EMAIL | {"email_verified": None}, EMAIL, "has not verified the user's email address"),
     ],
 )
 async def test_login_fails_for_mismatched_or_unverified_user_info(
     scripted: Scripted, claims: dict[str, Any], user_info: dict[str, Any], reason: str
 ) -> None:
     scripted.user_info = 200, {"sub": "1"} | user_info
-    with pytest.raises(Unauthenticated, match=message(reason)):
+    with pytest.raises(Unauthenticated, match=reason):
         await finish(scripted, claims=claims)
 
 

@@ -14,7 +14,6 @@ from tests.protocols.amqp.client import connected, dialled, rejection
 from tests.protocols.sqs.speaker import sqs_json_client
 from tests.server.console.api import Api
 from tests.server.console.visitor import HOSTILE, Visitor
-from tests.support.messages import says
 
 pytestmark = pytest.mark.integration
 
@@ -48,7 +47,7 @@ async def test_console_closes_a_hung_consumer_and_moves_dead_letters_back(
     await expect(page.locator("figcaption").first).to_contain_text("Depth")
     await page.goto("/#/queues/pdf_x3a_dead/amqp?state=ready&open=0@0")
     await expect(page.locator(".facts")).to_contain_text("Delivery modepersistentPriority3")
-    assert says(await user.do("Move back"), "possible-destination", value="pdf:render")
+    assert "Possible destination: pdf:render" in await user.do("Move back")
     await user.reads("Moved 1 message back.")
     async with connected(cluster) as amqp:
         assert (await amqp.drain("pdf:render"), await amqp.drain("pdf:dead")) == ([b"held", b"rejected"], [])

@@ -20,7 +20,6 @@ from tests.integration.clusters import configuration, free_ports
 from tests.server.console.conftest import window
 from tests.server.console.visitor import Visitor
 from tests.support.integration.logins import Home, running
-from tests.support.messages import message, says
 from tests.support.openid import trusted_certificate
 
 pytestmark = pytest.mark.integration
@@ -203,9 +202,9 @@ async def test_failed_logins_are_explained_and_give_no_session(home: Home, page:
     assert "access_denied" in (await home.audited(outcome="UNAUTHENTICATED", resources=[f"issuer {issuer}"]))["reason"]
     assert (await home.audited(method="Access.Login", outcome="UNAVAILABLE"))["reason"]
     await log_in(page, "eve")
-    await expect(alert).to_contain_text(message("email-address-is-unverified"))
+    await expect(alert).to_contain_text("has not verified the user's email address")
     entry = await home.audited(resources=["user corp:eve@example.com", f"issuer {issuer}"])
-    assert says(entry["reason"], "email-address-is-unverified")
+    assert "has not verified the user's email address" in entry["reason"]
     await page.goto("/?code=of-another-login&state=of-another-login")
     await expect(alert).to_contain_text("did not begin in this browser")
     assert await call(page, console(home, 1), "Access/WhoAmI") == 401

@@ -18,7 +18,6 @@ from tests.server.console.api import Api
 from tests.server.console.conftest import TIMEOUT_MS, window
 from tests.server.console.visitor import HOSTILE, Visitor
 from tests.support.integration.logins import PASSWORD, Home, home
-from tests.support.messages import says
 
 __all__ = ["home"]
 
@@ -69,7 +68,7 @@ async def test_console_creates_a_topic_and_publishes_and_finds_records(page: Pag
 
     await user.follow("Settings")
     await user.fill("retention_ms", "7d")
-    assert says(await user.do("Save"), "older-records-will-be-deleted")
+    assert "Older records will be deleted permanently" in await user.do("Save")
     await user.reads("retention 7 days")
     await user.fill("New replication factor", "1")
     assert "replication_factor=1" in await user.do("Change replication factor")

@@ -25,7 +25,6 @@ from raftmq.testing.history.jsonl_recorder import Recorder, of
 from raftmq.testing.history.properties import all_checks
 from raftmq.testing.history.properties.recovery_limits import Bounds
 from tests.support.chaos.verdict import FIRED
-from tests.support.messages import message, says
 from tests.testing.chaos import short_runs
 
 EXAMPLES = Path(__file__).parents[3] / "examples" / "chaos"
@@ -116,13 +115,13 @@ def test_chaos_run_is_invalid_if_the_application_is_idle_after_the_faults() -> N
     ]
     found = verdict(recorded(*late_fault, progress(22, 6, 0), progress(22, 6, 0, "group audit")))
     assert found.level is Level.INVALID
-    assert says(" ".join(found.reasons), "no-message-was-processed-after-last")
+    assert "an empty backlog proves nothing" in " ".join(found.reasons)
 
 
 def test_chaos_run_is_invalid_if_the_users_application_only_dead_letters_its_messages() -> None:
     found = verdict(recorded(progress(50, 9, 0, dead_letters=9, retries=3)))
     assert found.level is Level.INVALID
-    assert says(" ".join(found.reasons), "application-processed-only", source="queue tasks")
+    assert re.search(r"the application processed only .* messages of queue tasks,", " ".join(found.reasons))
     wait, sentence = (one for one in summary.sentences(found.figures) if "queue tasks" in one)
     assert found.figures["waits"][0]["purpose"] in wait
     assert ("9 dead letters" in sentence, "3 reported failures" in sentence) == (True, True)
@@ -155,20 +154,20 @@ def test_report_interleaves_application_output_with_the_faults(tmp_path: Path) -
 @pytest.mark.parametrize(
     ("old", "new", "problem"),
     [
-        ("command: work", "command: work | tee out", message("commands-do-not-run-in-shell")),
-        ("command: work", "command: []", message("command-must-not-be-empty")),
-        ("amqp: tasks", "topic: tasks", message("set-either-topic-and-group")),
+        ("command: work", "command: work | tee out", "commands do not run in a shell"),
+        ("command: work", "command: []", "the command must not be empty"),
+        ("amqp: tasks", "topic: tasks", "set either 'topic' and 'group'"),
         (
             "shows: y",
             "shows: y\nfaults: [{fault: application, at: 1, process: wroker}]",
-            message("there-is-no-process", process="wroker"),
+            "there is no process 'wroker'",
         ),
         (
             "shows: y",
             "shows: y\nfaults: [{fault: application, at: 1, count: 2}]",
-            message("count-must-be-at-most", most=1),
+            "count: must be at most 1,",
         ),
-        ("  queues: [{amqp: tasks}]\n  groups: [audit]\n  check: verify", "", message("nothing-can-be-verified")),
+        ("  queues: [{amqp: tasks}]\n  groups: [audit]\n  check: verify", "", "or nothing can be verified"),
     ],
 )
 def test_invalid_application_section_of_an_experiment_is_rejected(old: str, new: str, problem) -> None:

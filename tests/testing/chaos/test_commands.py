@@ -15,7 +15,6 @@ from raftmq.cli.main import build
 from raftmq.testing.chaos.experiment import find, load, parse
 from raftmq.testing.chaos.verdict import REPORT_FILE, VERDICT_FILE
 from tests.support.chaos.verdict import write_run_directory
-from tests.support.messages import says
 from tests.testing.history.events import final, good
 
 pytestmark = pytest.mark.extended
@@ -44,7 +43,7 @@ def test_chaos_check_exits_with_1_and_evidence_on_a_violation(tmp_path: Path) ->
 def test_chaos_check_exits_with_5_if_a_fault_did_not_fire(tmp_path: Path) -> None:
     done = runner.invoke(build(), ["chaos", "check", str(write_run_directory(tmp_path, *good(), fired=False))])
     assert done.exit_code == 5
-    assert says(done.output, "did-not-fire")
+    assert ", did not fire: " in done.output
 
 
 @pytest.mark.parametrize(
@@ -69,14 +68,14 @@ def test_chaos_command_exits_with_2_on_a_usage_error(tmp_path: Path, arguments: 
 def test_chaos_run_rejects_a_config_with_too_few_nodes(tmp_path: Path, name: str) -> None:
     done = runner.invoke(build(), ["chaos", "run", name, "--config", "cluster.yml", "--directory", str(tmp_path / "r")])
     assert done.exit_code == 2, done.output
-    assert says(" ".join(done.output.split()), "nodes-to-have-effect-this-cluster", nodes=3)
+    assert "to have an effect; this cluster has 3" in " ".join(done.output.split())
     assert not (tmp_path / "r").exists()
 
 
 def test_chaos_run_rejects_an_existing_output_directory(tmp_path: Path) -> None:
     done = runner.invoke(build(), ["chaos", "run", "kill-leader", "--directory", str(tmp_path)])
     assert done.exit_code == 2
-    assert says(done.output, "already-exists")
+    assert "already exists" in done.output
 
 
 def test_chaos_list_includes_the_shipped_experiments() -> None:

@@ -13,7 +13,6 @@ from raftmq.testing.chaos import experiment, topology
 from raftmq.testing.chaos.experiment import Experiment, ExperimentError, parse, schedule
 from raftmq.testing.chaos.fault_schema import Cut
 from raftmq.testing.chaos.faults import network
-from tests.support.messages import message, says
 
 SHIPPED = sorted((Path(__file__).parents[3] / "chaos").glob("*.yml"))
 
@@ -83,7 +82,7 @@ def test_experiment_error_names_the_path_of_the_invalid_key(text: str, problem: 
     with pytest.raises(ExperimentError) as refused:
         parse(MINIMAL + text, source="x.yml")
     assert any(line.startswith(problem) for line in refused.value.problems), refused.value.problems
-    assert says(str(refused.value), "cannot-be-used", source="x.yml")
+    assert "x.yml cannot be used:" in str(refused.value)
 
 
 def test_each_experiment_error_is_reported_once_with_its_line() -> None:
@@ -112,7 +111,7 @@ def test_every_experiment_key_has_a_description() -> None:
 
 def test_binary_experiment_file_is_rejected(tmp_path: Path) -> None:
     (tmp_path / "x.yml").write_bytes(b"\xa4\xff\x00")
-    with pytest.raises(ExperimentError, match=message("file-is-not-valid-text")):
+    with pytest.raises(ExperimentError, match="the file is not valid text"):
         experiment.load(tmp_path / "x.yml")
 
 
@@ -182,7 +181,7 @@ def test_shipped_experiments_round_trip_through_json() -> None:
 def test_a_cluster_too_small_for_a_fault_is_refused(fault: str, fewest: int) -> None:
     text = MINIMAL + "cluster: {{nodes: {}}}\nfaults: [{{{}, at: 1}}]"
     assert parse(text.format(fewest, fault), source="x").cluster.nodes == fewest
-    with pytest.raises(ExperimentError, match=message("nodes-to-have-effect-this-cluster", i=0, fewest=fewest)):
+    with pytest.raises(ExperimentError, match=rf"faults\[0\]: '.*' needs at least {fewest} nodes"):
         parse(text.format(fewest - 1, fault), source="x")
 
 

@@ -19,7 +19,6 @@ from raftmq.testing.chaos.fault_targets import Capabilities, RunContext
 from raftmq.testing.chaos.faults import base, cluster, crash_points, disk, ld_preload, processes
 from raftmq.testing.chaos.faults.base import Fault, NotAsPlanned
 from raftmq.testing.chaos.node_faults import Order, Write
-from tests.support.messages import message
 from tests.testing.chaos import fake_arena
 
 pytestmark = pytest.mark.extended
@@ -193,7 +192,7 @@ async def test_chaos_crash_fault_is_rejected_if_another_crash_is_already_armed_o
         cells = arena.frames[fake_arena.N1]
         cells[Order.WRITE], cells[Order.DIE_BEFORE_SYNC] = Write.SNAPSHOT_INSTALL, 1
         fault = of({"fault": "die", "write": "hard-state"}, arena)
-        with pytest.raises(NotAsPlanned, match=message("another-fault-has-already-set-crash", node=1)):
+        with pytest.raises(NotAsPlanned, match="already set a crash point on node 1"):
             await fault.inject()
         await fault.heal()
         assert (cells[Order.WRITE], cells[Order.DIE_BEFORE_SYNC]) == (Write.SNAPSHOT_INSTALL, 1)

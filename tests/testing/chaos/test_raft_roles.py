@@ -20,7 +20,6 @@ from raftmq.testing.chaos.raft_roles import RoleProof, Roles
 from raftmq.testing.chaos.verdict import Level, Verdict, judge
 from raftmq.testing.history.jsonl_recorder import of
 from tests.support.chaos.verdict import FIRED, TEXT
-from tests.support.messages import message, says
 from tests.testing.chaos import fake_arena
 from tests.testing.history.events import good, history
 
@@ -127,7 +126,7 @@ def test_chaos_run_passes_if_a_fault_hit_a_node_that_had_the_targeted_raft_role(
 def test_fault_is_not_injected_if_no_node_has_the_target_role(nodes: Nodes, role: str) -> None:
     for node, group in ((3, 0), (2, 1), (1, 2)):
         nodes.log(node, "ended", group, 1)
-    with pytest.raises(NotAsPlanned, match=message("no-node-had-role", role=role)):
+    with pytest.raises(NotAsPlanned, match=f"no node had the role '{role}'"):
         nodes.choose(role)
 
 
@@ -147,7 +146,7 @@ def test_chaos_run_is_invalid_if_the_targeted_leader_was_replaced_before_the_fau
     proof.seen = nodes.arena.roles.now(proof.seen.partition)
     found = verdict(proof)
     assert found.level is Level.INVALID
-    assert says(found.reasons[0], "was-hit-but-node-led", seen=proof.seen)
+    assert f"was hit, but {proof.seen}" in found.reasons[0]
     assert f"node {successor} led" in found.reasons[0]
 
 
@@ -156,7 +155,7 @@ def test_chaos_run_is_invalid_if_the_targeted_follower_became_leader_before_the_
     (node,) = proof.nodes
     nodes.log(node, "began", 1, 2)
     proof.seen = nodes.arena.roles.at_stop(proof.seen, [NodeId(node)])
-    assert says(verdict(proof).reasons[0], "node-was-not-follower", hit=node, group="records/0")
+    assert f"node {node} was not a follower of records/0 when it was hit" in verdict(proof).reasons[0]
 
 
 def test_chaos_run_reads_a_killed_nodes_own_log_to_tell_whether_it_was_still_leader(nodes: Nodes) -> None:
@@ -166,13 +165,13 @@ def test_chaos_run_reads_a_killed_nodes_own_log_to_tell_whether_it_was_still_lea
     assert nodes.arena.roles.at_stop(proof.seen, [NodeId(2)]).leader == 2
     nodes.log(2, "ended", 1, 1)
     proof.seen = nodes.arena.roles.at_stop(proof.seen, [NodeId(2)])
-    assert says(verdict(proof).reasons[0], "had-no-leader-when-node", seen="records/0 had no leader", hit=2)
+    assert "records/0 had no leader when node 2 was hit" in verdict(proof).reasons[0]
 
 
 def test_chaos_run_is_invalid_without_evidence_that_a_leader_fault_hit_the_leader() -> None:
     found = judge(parse(TEXT, source="x"), of(history(*good())), [FIRED | {"role": "leader"}])
     assert found.level is Level.INVALID
-    assert says(found.reasons[0], "there-is-no-evidence-that-target", fault="leader")
+    assert "no evidence that the target had the role 'leader'" in found.reasons[0]
 
 
 async def test_chaos_fault_aimed_at_the_leader_waits_until_a_leader_is_elected(

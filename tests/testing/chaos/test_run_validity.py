@@ -18,7 +18,6 @@ from raftmq.testing.chaos.run_validity import why_pointless
 from raftmq.testing.chaos.verdict import HISTORY_FILE, Level, Verdict, judge
 from raftmq.testing.history.jsonl_recorder import of
 from tests.support.chaos.verdict import FIRED, TEXT
-from tests.support.messages import says
 from tests.testing.history.events import Events, fault, good, history, observe, send
 
 SECOND = 1_000_000
@@ -48,38 +47,41 @@ def only_reason(found: Verdict) -> str:
 
 def test_chaos_run_is_invalid_if_producers_reach_less_than_half_the_planned_rate() -> None:
     assert verdict(rates(1000, 500, 500, 500)).level is Level.PASS
-    assert says(only_reason(verdict(rates(1000, 490, 490, 490))), "reached-records-per-second", name=NAME)
+    assert f"{NAME} reached 490 of 1,000 records/s" in only_reason(verdict(rates(1000, 490, 490, 490)))
 
 
 def test_chaos_throughput_check_ignores_seconds_in_which_a_fault_was_active() -> None:
     events = of(history(rates(100, 100, 0, 0, 0, 100), fault(SECOND, 4 * SECOND)))
     found = judge(parse(TEXT, source="x"), events, [FIRED])
     assert found.figures["rates"][NAME] == {"planned": 100, "reached": 40, "without_faults": 100}
-    assert not says(" ".join(found.reasons), "reached-records-per-second")
+    assert "while no fault was active; a valid run needs" not in " ".join(found.reasons)
 
 
 def test_chaos_run_is_invalid_if_most_sends_fail() -> None:
     assert verdict(rates(100, 100, 100, unsuccessful=200)).level is Level.PASS
-    assert says(only_reason(verdict(rates(100, 100, 100, unsuccessful=201))), "records-failed-or-unknown", name=NAME)
+    reason = only_reason(verdict(rates(100, 100, 100, unsuccessful=201)))
+    assert f"{NAME}: 201 of 401 records failed or had an unknown outcome" in reason
 
 
 def test_chaos_run_is_invalid_if_the_load_generator_was_cpu_bound_while_measuring_max_throughput() -> None:
     found = verdict(capacity(100, 1, cpu_share=0.97), rates(100, 100, 100))
-    assert says(only_reason(found), "capacity-is-not-that-of-nodes", name=NAME)
+    assert f"{NAME}: a producer used" in only_reason(found)
 
 
 def test_chaos_run_is_invalid_if_the_measured_max_throughput_is_zero() -> None:
-    assert says(only_reason(verdict(capacity(0, 0.5), rates(0, 0, 0))), "acknowledged-nothing-while-measured")
+    reason = only_reason(verdict(capacity(0, 0.5), rates(0, 0, 0)))
+    assert "acknowledged nothing while their capacity was measured" in reason
 
 
 def test_chaos_run_is_invalid_if_max_throughput_collapses_between_two_measurements() -> None:
     assert verdict(capacity(560, 0.5), capacity(140, 0.5), rates(70, 70, 70)).level is Level.PASS
-    assert says(only_reason(verdict(capacity(560, 0.5), capacity(24, 0.5), rates(12, 12, 12))), "capacity-collapsed")
+    reason = only_reason(verdict(capacity(560, 0.5), capacity(24, 0.5), rates(12, 12, 12)))
+    assert "the measured capacity collapsed" in reason
 
 
 def test_chaos_overload_run_is_invalid_if_the_cluster_keeps_up_with_the_offered_rate() -> None:
     assert verdict(capacity(100, 3), rates(100, 110, 110)).level is Level.PASS
-    assert says(only_reason(verdict(capacity(100, 3), rates(100, 300, 300))), "did-not-overload-nodes", name=NAME)
+    assert f"{NAME} did not overload the nodes" in only_reason(verdict(capacity(100, 3), rates(100, 300, 300)))
 
 
 def test_chaos_report_sums_the_rates_of_all_load_generator_processes_of_a_workload() -> None:
@@ -91,7 +93,8 @@ def test_chaos_report_sums_the_rates_of_all_load_generator_processes_of_a_worklo
 @pytest.mark.parametrize("edge", ["began", "ended"])
 def test_chaos_run_is_invalid_if_a_fault_starts_or_ends_far_behind_schedule(edge: str) -> None:
     assert verdict(planned_s=5, **{f"{edge}_late_s": 2.9}).level is Level.PASS
-    assert says(only_reason(verdict(planned_s=5, **{f"{edge}_late_s": 10.7})), "late-valid-run-allows", edge=edge)
+    reason = only_reason(verdict(planned_s=5, **{f"{edge}_late_s": 10.7}))
+    assert f"{edge} 10.7 s late; a valid run allows" in reason
 
 
 def test_chaos_summary_counts_elections_found_only_in_node_logs() -> None:

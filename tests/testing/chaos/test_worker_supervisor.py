@@ -13,7 +13,6 @@ from raftmq.testing.chaos.experiment import ClusterPlan, WorkQueue
 from raftmq.testing.chaos.worker_supervisor import Task, WorkerProcesses
 from raftmq.testing.history.jsonl_recorder import beside
 from tests.integration.workload import until
-from tests.support.messages import message
 
 pytestmark = pytest.mark.extended
 
@@ -75,5 +74,5 @@ async def test_chaos_worker_restarts_even_if_the_restart_is_requested_before_its
 
 
 async def test_unexpected_worker_exit_raises_an_error(tmp_path: Path) -> None:
-    with pytest.raises(OSError, match=message("exited-unexpectedly-with-status", name="worker-1.1", status=1)):
+    with pytest.raises(OSError, match=r"worker-1\.1 exited unexpectedly with status 1:"):
         await worker_processes(tmp_path, "/bin/false").run(NAME, task(), asyncio.Event())

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import re
+
 import pytest
 
 from raftmq.testing.history.properties.recovery_limits import Bounds
-from tests.support.messages import says
 from tests.testing.history.events import fault, final, machine, metadata, observe, poll, resources, run, send
 
 
@@ -44,7 +45,7 @@ def test_metadata_check_allows_an_older_version_after_a_restart() -> None:
 def test_metadata_check_flags_different_contents_at_one_version() -> None:
     found = run("metadata-versions", metadata(1, 5), metadata(2, 6, replicas=(1, 3)))
     assert found.count == 1
-    assert says(found.violations[0], "topic-is-on-first", name="records")
+    assert re.search(r"topic records is .* on the first and", found.violations[0])
 
 
 def test_metadata_check_flags_different_final_versions() -> None:

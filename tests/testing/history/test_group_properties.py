@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import re
+
 import pytest
 
 from raftmq.testing.history import properties
-from tests.support.messages import says
 from tests.testing.history.events import Events, final, run, with_transactions
 from tests.testing.history.group_lines import ask, commit, given, good_group, owns
 
@@ -99,7 +100,10 @@ def test_group_fencing_check_flags_a_zombie_members_commit() -> None:
 def test_group_fencing_check_flags_a_commit_from_an_older_epoch() -> None:
     parts = owns("a", 1, t=1), commit(1, "b", 2, 5, t=2, until=3), commit(2, "a", 1, 6, t=4, until=5)
     found = run("group-fencing", *parts)
-    assert any(says(violation, "committed-offset-in-epoch", epoch=1) for violation in found.violations)
+    assert any(
+        re.search(r"committed offset .* in epoch 1 at .* had committed in epoch", violation)
+        for violation in found.violations
+    )
 
 
 def test_consumer_group_history_check_flags_two_owners_of_a_partition_in_one_epoch() -> None:

@@ -10,7 +10,6 @@ import pytest
 from raftmq.testing.chaos.workloads.shared_state import decode, encode
 from raftmq.testing.history.history import NEVER, Outcome
 from raftmq.testing.history.jsonl_recorder import Recorder, beside, load, of
-from tests.support.messages import message
 from tests.testing.history.events import P, final, good, history, send
 
 
@@ -75,7 +74,7 @@ def test_history_loader_merges_worker_files_in_time_order(tmp_path: Path) -> Non
 def test_history_loader_names_the_line_of_an_invalid_event(tmp_path: Path) -> None:
     file = tmp_path / "history.jsonl"
     file.write_text('{"t":1,"f":"client","client":"a"}\n{"t":2}\n')
-    with pytest.raises(ValueError, match=message("line-is-not-valid-event", number=2)):
+    with pytest.raises(ValueError, match="line 2 is not a valid event"):
         load(file)
 
 

@@ -10,7 +10,6 @@ from raftmq.testing.history.properties.check_result import KEPT_MAX
 from raftmq.testing.history.properties.log_integrity import fingerprints
 from raftmq.testing.history.properties.recovery_limits import Bounds
 from raftmq.testing.history.properties.topics import HEARD_WITHIN_US
-from tests.support.messages import says
 from tests.testing.history.events import (
     Events,
     P,
@@ -104,7 +103,7 @@ def test_phantom_record_check_flags_bytes_that_no_workload_wrote() -> None:
 def test_phantom_record_check_flags_a_stored_record_whose_send_failed() -> None:
     found = run("no-phantom", send(1, 10, t=1, until=2, outcome="fail"), final(10))
     assert found.count == 1
-    assert says(found.violations[0], "was-not-stored")
+    assert "got an error saying that it was not stored" in found.violations[0]
 
 
 def test_phantom_record_check_flags_a_record_in_the_wrong_partition() -> None:

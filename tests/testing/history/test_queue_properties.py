@@ -5,7 +5,6 @@ from __future__ import annotations
 import pytest
 
 from raftmq.testing.history import properties
-from tests.support.messages import says
 from tests.testing.history.events import Events, final, observe, run, send, with_transactions
 from tests.testing.history.queue_lines import counts, deliver, good_queue, left, queue, say, scheduled
 
@@ -153,7 +152,7 @@ def test_lease_check_flags_overlapping_leases() -> None:
     both = deliver(0, 1, t=10), deliver(0, 2, t=109, attempt=2, failures=1, by="w2")
     found = run("queue-leases", queue(), *both)
     assert found.count == 1
-    assert says(found.violations[0], "held-message-under-lease", client="w1", lease=1)
+    assert "w1 held the message under lease 1 from" in found.violations[0]
 
 
 def test_queue_history_check_allows_redelivery_as_soon_as_a_worker_has_sent_its_release() -> None:

@@ -8,7 +8,6 @@ import pytest
 
 from raftmq.client import Client
 from raftmq.testing.sim import Cluster
-from tests.support.messages import message
 
 pytestmark = pytest.mark.extended
 
@@ -61,7 +60,7 @@ def test_produce_waits_while_the_cluster_has_no_quorum_and_succeeds_once_the_net
 
 
 def test_using_a_simulated_client_on_a_real_event_loop_raises_an_error_that_explains_the_fix() -> None:
-    with Cluster(nodes=1) as cluster, pytest.raises(RuntimeError, match=message("hand-coroutine-to-cluster-run")):
+    with Cluster(nodes=1) as cluster, pytest.raises(RuntimeError, match="works only in the cluster's own event loop"):
         asyncio.run(place_orders(cluster.client(), range(1)))
 
 

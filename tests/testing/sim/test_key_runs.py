@@ -16,7 +16,6 @@ from raftmq.client._queue.acknowledgements import Settler
 from raftmq.errors import LeaseExpired
 from raftmq.testing.sim import Cluster
 from raftmq.v1 import queue_pb2
-from tests.support import messages
 from tests.support.sim.billing import disturb
 
 pytestmark = pytest.mark.extended
@@ -146,7 +145,7 @@ def test_failed_ack_redelivers_the_message_and_the_later_ones_of_its_same_key_ba
     async def handle(message: raftmq.QueueMessage) -> None:
         await asyncio.sleep(0.01)
         if by_itself and (message.offset, message.attempt) == (2, 1):
-            with pytest.raises(LeaseExpired, match=messages.message("earlier-message-with-same-key")):
+            with pytest.raises(LeaseExpired, match="the same key was not acknowledged"):
                 await message.ack()
 
     monkeypatch.setattr(Settler, "_call", losing)

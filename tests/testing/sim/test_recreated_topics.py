@@ -17,7 +17,6 @@ from raftmq.core.consumer_groups.types import TopicPartition
 from raftmq.errors import StaleMember, UnknownTopic
 from raftmq.testing.sim import Cluster
 from raftmq.v1 import types_pb2
-from tests.support.messages import message
 
 pytestmark = pytest.mark.extended
 
@@ -108,7 +107,7 @@ def test_committing_the_offset_of_a_record_from_a_deleted_and_recreated_topic_fa
                 await cluster.spawn(place_orders(cluster.client(), 0, b"new", NEW))
                 new = await anext(aiter(consumer))
                 assert (old.value, new.value) == (b"old 0", b"new 0")
-                with pytest.raises(StaleMember, match=message("topic-has-been-deleted")):
+                with pytest.raises(StaleMember, match="so its old offsets cannot be committed"):
                     await consumer.commit(old)
             with pytest.raises(UnknownTopic):
                 async with client.transaction("biller") as transaction:

@@ -9,7 +9,6 @@ from raftmq.testing.sim import seed_runner as module
 from raftmq.testing.sim.scenarios.scenario_generator import Plan, draw
 from raftmq.testing.sim.seed_runner import shrink
 from raftmq.testing.sim.simulation import Result
-from tests.support.messages import message
 
 pytestmark = pytest.mark.extended
 
@@ -44,5 +43,5 @@ def test_shrinking_a_failed_simulation_removes_all_faults_if_the_failure_needs_n
 
 
 def test_shrinking_a_simulation_seed_that_passes_raises_value_error() -> None:
-    with pytest.raises(ValueError, match=message("does-not-fail")):
+    with pytest.raises(ValueError, match="there is no failure to minimize"):
         shrink(1)

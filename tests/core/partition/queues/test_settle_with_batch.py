@@ -16,7 +16,6 @@ from raftmq.core.records.state_machine import PoisonEntry
 from raftmq.internal.v1 import queues_pb2
 from raftmq.v1 import types_pb2
 from tests.core.partition.queues.build import GROUP, SECRET, Partition
-from tests.support.messages import message
 
 
 def ack(*offsets: int, lease: int = 1, secret: bytes = SECRET) -> Settle:
@@ -62,7 +61,7 @@ def test_applying_a_batch_with_an_invalid_ack_raises_and_leaves_the_partition_un
     partition.ack(LeaseId(1), 1)
     assert partition.machine.queues.objection(settles, 0)
     before = partition.machine.all_rows()
-    with pytest.raises(PoisonEntry, match=message("holds-invalid-acknowledgement-or-rejection")):
+    with pytest.raises(PoisonEntry, match="holds an invalid acknowledgement or rejection"):
         partition.machine.apply(entry(partition, *settles, producer=(5, 0, 0)))
     assert partition.machine.all_rows() == before
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections import Counter
 from itertools import count
 
@@ -17,7 +18,6 @@ from raftmq.testing.history.properties.groups import (
 )
 from raftmq.testing.sim.models.client_history import Answer, Partition
 from raftmq.testing.sim.workloads.consumer_group_workload import GroupHistory
-from tests.support.messages import says
 
 P = Partition("t0", 0)
 
@@ -43,7 +43,7 @@ def test_simulator_offset_check_expects_the_higher_of_two_concurrent_commits(
     assert not group_offsets(told).count
     assert not group_progress(told).count
     history.answered(history.asking(), [P], {P: 5})
-    assert says(group_progress(told).violations[0], "offset-was", offset=5, how="read")
+    assert re.search(r"offset 5 was read at .*, after offset", group_progress(told).violations[0])
 
 
 def test_simulator_offset_check_flags_a_missing_offset_only_for_requested_partitions(
@@ -54,7 +54,7 @@ def test_simulator_offset_check_flags_a_missing_offset_only_for_requested_partit
     history.answered(history.asking(), [Partition("t0", 1)], {})
     assert not group_offsets(told).count
     history.answered(history.asking(), [P], {})
-    assert says(group_offsets(told).violations[0], "nothing-although-offset-had-been", answer="returned")
+    assert "returned nothing, although offset" in group_offsets(told).violations[0]
 
 
 def test_simulator_delivery_check_flags_offset_commits_that_skip_unprocessed_records(
@@ -83,7 +83,7 @@ def test_simulator_ownership_check_flags_reads_by_a_member_with_a_stale_assignme
     history.given("b", P, 0)
     assert not group_owners(told).count
     history.given("a", P, 0)
-    assert says(group_owners(told).violations[0], "received-records-at-without-owning", member="a")
+    assert re.search(r": a received records at .* without owning the partition", group_owners(told).violations[0])
 
 
 def test_simulator_fencing_check_flags_a_stale_members_commit_but_not_a_non_members(
@@ -95,4 +95,4 @@ def test_simulator_fencing_check_flags_a_stale_members_commit_but_not_a_non_memb
     assert not group_fencing(told).count
     (fenced,) = history.committing("b", 2, {P: 6})
     history.committed(fenced, Answer.OK)
-    assert says(group_fencing(told).violations[0], "although-had-owned-partition", member="a")
+    assert "although a had owned the partition" in group_fencing(told).violations[0]

@@ -17,7 +17,6 @@ from raftmq.testing.sim.simulation import run_plan
 from raftmq.testing.sim.world.client import SimChannel
 from raftmq.testing.sim.world.cluster import SimCluster
 from raftmq.v1 import queue_pb2
-from tests.support.messages import message
 from tests.testing.sim import expect_clean
 from tests.testing.sim.exhaustive_scenarios import small_plan
 from tests.testing.sim.queue_plans import dense
@@ -103,7 +102,7 @@ def test_invalid_request_on_a_queue_receive_stream_raises_and_closes_the_stream(
 def test_lost_request_on_a_queue_receive_stream_times_out_and_falls_back_to_unary_calls(backlog: Backlog) -> None:
     network = backlog.cluster.network
     network.conditions.call_loss = 1.0
-    with pytest.raises(DeadlineExceeded, match=message("timed-out-waiting-for-response")):
+    with pytest.raises(DeadlineExceeded, match="timed out waiting for a response"):
         backlog.receive()
     network.conditions.calm()
     assert [backlog.receive() for _ in range(2)] == [[3], [4]]
@@ -114,5 +113,5 @@ def test_queue_receive_stream_fails_with_unavailable_after_its_node_restarts(bac
     backlog.node.kill()
     backlog.node.store.kill()
     backlog.node.boot()
-    with pytest.raises(Unavailable, match=message("stream-was-reset")):
+    with pytest.raises(Unavailable, match="the stream was reset"):
         backlog.receive()
