@@ -7,7 +7,7 @@ from itertools import count
 
 from raftmq.node.replica import log_summary
 from raftmq.node.replica.undeliverable_offsets import HiddenOffsets
-from raftmq.node.storage.segments import appender, store
+from raftmq.node.storage.segments import appender, store, writable_logs
 from raftmq.node.storage.segments.appender import Appender
 from raftmq.node.storage.segments.direct_writes import DirectWriter
 from raftmq.node.storage.segments.logs import SegmentedLogs
@@ -61,7 +61,7 @@ def segment_append_shares_a_page(patch: Patch) -> None:
 @mutant(AREA, CRASHES, FAULTS)
 def segment_names_reused(patch: Patch) -> None:
     """A new process gives its segment files the numbers that an earlier one used."""
-    patch.setattr(store, "count", lambda start: count())
+    patch.setattr(writable_logs, "count", lambda start: count())
 
 
 @mutant(AREA, CRASHES, FAULTS)

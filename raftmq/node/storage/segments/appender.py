@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Generator, Sequence
 from contextlib import suppress
 from enum import StrEnum
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from raftmq.common.ids import Generation, LogIndex
 from raftmq.core.records.log_entry import LogEntry
@@ -13,9 +13,7 @@ from raftmq.node.io_interfaces import StorageError
 from raftmq.node.storage.resource_exhaustion import is_shortage, storage_error
 from raftmq.node.storage.segments.catalog import Segment, Segments, file_name
 from raftmq.node.storage.segments.file_format import Block, encode_append
-
-if TYPE_CHECKING:
-    from raftmq.node.storage.segments.store import SegmentedStore
+from raftmq.node.storage.segments.writable_logs import WritableLogs
 
 _OF_THE_LOG = 8
 _RECENT_SEGMENTS = 64
@@ -44,7 +42,7 @@ class OpenSegment(NamedTuple):
 class Appender:
     """Writes the files of one store. Its callers list them, and make sure that only one of them extends a log."""
 
-    def __init__(self, store: SegmentedStore) -> None:
+    def __init__(self, store: WritableLogs) -> None:
         self._store = store
 
     def tail_start(self, generation: Generation, segments: Segments) -> LogIndex:

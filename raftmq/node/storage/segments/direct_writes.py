@@ -21,7 +21,7 @@ from __future__ import annotations
 import heapq
 from collections.abc import Generator, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from raftmq.common.ids import Generation, LogIndex
 from raftmq.core.records.log_entry import LogEntry
@@ -36,9 +36,7 @@ from raftmq.node.io_interfaces import (
 )
 from raftmq.node.storage.segments.appender import Appender, Step
 from raftmq.node.storage.segments.catalog import Segments, put_row
-
-if TYPE_CHECKING:
-    from raftmq.node.storage.segments.store import SegmentedStore
+from raftmq.node.storage.segments.writable_logs import WritableLogs
 
 LOGS_MAX = 4
 """Each log takes a sync of its own, for which the whole write waits. So only this many of a write go to their files."""
@@ -61,7 +59,7 @@ class _Extension(NamedTuple):
 class DirectWriter:
     """Writes for a ``SegmentedStore``, which holds its write lock meanwhile."""
 
-    def __init__(self, store: SegmentedStore) -> None:
+    def __init__(self, store: WritableLogs) -> None:
         self._store = store
         self._appender = Appender(store)
         self.written_bytes = 0

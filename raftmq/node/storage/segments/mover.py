@@ -35,7 +35,8 @@ from raftmq.node.io_interfaces import StorageError, StorageStalled, TrimPoint
 from raftmq.node.storage.resource_exhaustion import storage_error
 from raftmq.node.storage.segments.appender import Appender, OpenSegment, Step
 from raftmq.node.storage.segments.catalog import Segment, file_name, put_row
-from raftmq.node.storage.segments.store import Move, SegmentedStore, tail_trim
+from raftmq.node.storage.segments.store import SegmentedStore, tail_trim
+from raftmq.node.storage.segments.writable_logs import Move
 
 
 class Mover:
