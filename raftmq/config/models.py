@@ -188,7 +188,8 @@ class Timeouts(Model):
     """A replica stays in sync while it has all entries that the leader's log had this long ago, plus the time that the
     majority takes to write. A node that is silent for this long, or keeps falling behind, is left out."""
     session_timeout_ms: Milliseconds = 6000
-    """A node that is silent for this long gets no new replicas or leaders. It must span two election timeouts."""
+    """A node that is silent for this long gets no leaderships, and new replicas only if too few other nodes are up.
+    It must span two election timeouts."""
     produce_timeout_ms: Milliseconds = 30_000
     """The default timeout of a produce request."""
     transaction_timeout_max_ms: Annotated[int, Field(ge=60_000, le=TRANSACTION_TIMEOUT_MAX_MS)] = 3_600_000

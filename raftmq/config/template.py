@@ -143,7 +143,7 @@ timeouts:
   # heartbeat_interval_ms: 100
   # election_timeout_ms: 1000  # at least ten heartbeats; a silent leader is replaced after 1 to 2 times this
   # replica_lag_max_ms: 2000   # a replica further behind than this no longer counts as in sync
-  # session_timeout_ms: 6000   # a node that is silent for this long gets no new replicas or leaders
+  # session_timeout_ms: 6000   # a node that is silent for this long is avoided for new replicas and leaders
   # produce_timeout_ms: 30000  # for produce requests that set no timeout
   # transaction_timeout_max_ms: 3600000 # longest timeout that a transaction may ask for
   # offsets_retention_ms: 604800000 # an empty consumer group expires after this time; 0: never

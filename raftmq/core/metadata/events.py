@@ -64,7 +64,8 @@ class NodeRegistered:
 
 @frozen
 class NodeFenced:
-    """The node's session expired: the node gets no new replicas, and no leadership is moved to it."""
+    """The node's session expired: no leadership is moved to it, and it gets new replicas only if too few other nodes
+    are up."""
 
     node: NodeId
 

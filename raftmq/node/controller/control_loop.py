@@ -1,9 +1,9 @@
 """Periodic cluster maintenance. Every node registers itself, and the controller leader also marks unresponsive nodes as
 down (fences them), balances leaders and truncates the metadata log.
 
-**Sessions.** A node holds a session while its frames arrive. A fenced node gets no new replicas and no leadership
-transfers. Fencing never stops a Raft group that has its quorum, so fencing a node by mistake costs balance, but never
-data.
+**Sessions.** A node holds a session while its frames arrive. A fenced node gets no leadership transfers, and new
+replicas only if too few other nodes are up. Fencing never stops a Raft group that has its quorum, so fencing a node by
+mistake costs balance, but never data.
 """
 
 from __future__ import annotations
