@@ -40,7 +40,6 @@ nav:
       - docs/operate/sizing.md
       - docs/operate/deploying.md
       - docs/operate/kubernetes.md
-      - docs/operate/processes.md
       - docs/operate/configuration.md
       - docs/operate/network.md
       - docs/operate/security.md
@@ -55,6 +54,18 @@ nav:
       - docs/operate/tiered-storage.md
       - docs/operate/disaster-recovery.md
       - docs/operate/troubleshooting.md
+      - Runbooks:
+          - Overview: docs/operate/runbooks/index.md
+          - docs/operate/runbooks/rolling-restart.md
+          - docs/operate/runbooks/add-node.md
+          - docs/operate/runbooks/remove-node.md
+          - docs/operate/runbooks/lost-disk.md
+          - docs/operate/runbooks/full-disk.md
+          - docs/operate/runbooks/damaged-data.md
+          - docs/operate/runbooks/lost-majority.md
+          - docs/operate/runbooks/network-partition.md
+          - docs/operate/runbooks/saturated-node.md
+          - docs/operate/runbooks/renew-certificates.md
   - Reference:
       - docs/reference/commands.md
       - docs/reference/exit-codes.md

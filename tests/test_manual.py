@@ -138,7 +138,9 @@ def test_command_check_reports_a_wrong_subcommand_option_or_setting(command: str
 
 
 def test_no_page_for_users_links_to_a_readme_in_the_package() -> None:
-    pages = [page for folder in ("learn", "build", "operate", "reference") for page in ROOT.glob(f"docs/{folder}/*.md")]
+    pages = [
+        page for folder in ("learn", "build", "operate", "reference") for page in ROOT.glob(f"docs/{folder}/**/*.md")
+    ]
     links = [
         f"{page.name}: {link}"
         for page in (ROOT / "README.md", ROOT / "chaos/README.md", *pages)

@@ -9,97 +9,29 @@ from __future__ import annotations
 import json
 import re
 import shlex
-import subprocess
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 import yaml
 
 from raftmq.core.metadata.feature_gates import CLUSTER_VERSION
-from tests.integration.containers.runtime import access_key, wait_until
-from tests.integration.hosts import Host, hosts, why_missing
+from tests.integration.containers.runtime import access_key
+from tests.integration.deployment import CERTS, CONFIG, ROOT, Deployment, manual
+from tests.integration.hosts import hosts, why_missing
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(1800)]
 
-ROOT = Path(__file__).parents[2]
 ADDRESSES = {"mq1": "10.0.1.11", "mq2": "10.0.2.12", "mq3": "10.0.3.13"}
 PROTOCOLS = ("grpc", "kafka", "amqp", "sqs")
 PASSWORD = "correct horse battery"
-CONFIG = "/etc/raftmq/cluster.yml"
-CERTS = "/etc/raftmq/certs"
+ADD_NODE = "operate/runbooks/add-node.md"
 APP = "/opt/billing"
 
 
-def manual(page: str, beginning: str) -> str:
-    """Return the command on a page of the manual that begins like this."""
-    found = re.search(rf"{re.escape(beginning)}[^`#\n]*", (ROOT / "docs" / page).read_text())
-    assert found, f"docs/{page} has no command that begins with {beginning}"
-    return found[0].strip()
-
-
-class Site:
-    """Three hosts, their operator, who works on the first, and the application."""
-
-    def __init__(self, machines: list[Host], logs: Path) -> None:
-        self.hosts = dict(enumerate(machines, start=1))
-        self.logs = logs
-        self.processes: dict[str, subprocess.Popen[bytes]] = {}
-        for number, host in self.hosts.items():
-            own = ADDRESSES | {f"mq{number}": "127.0.1.1", "localhost": "127.0.0.1"}  # as on Debian
-            self.write(number, "/etc/hosts", "".join(f"{address} {name}\n" for name, address in own.items()))
-            self.write(number, "/etc/resolv.conf", "nameserver 127.0.0.1\n")  # so that other lookups fail at once
-            host.run(f"ln -s {sys.prefix} /opt/raftmq")  # in place of pip install
-            host.run(manual("operate/deploying.md", "useradd"))
-
-    def run(self, command: str) -> str:
-        environment = f"export PATH=/opt/raftmq/bin:$PATH RAFTMQ_CONFIG={CONFIG}"
-        output = self.hosts[1].run(f"{environment}; exec 2>&1; {command}", 600)
-        with (self.logs / "operator.log").open("a") as log:
-            log.write(f"$ {command}\n{output}")
-        return output
-
-    def write(self, number: int, file: str, text: str) -> None:
-        """Write a file as scp does: one that exists keeps its owner."""
-        self.hosts[number].run(f"mkdir -p {Path(file).parent} && printf %s {shlex.quote(text)} > {file}")
-
-    def until(self, condition: Callable[[], bool]) -> None:
-        wait_until(condition, self.logs)
-
-    # -- processes ---------------------------------------------------------------------------------------------------
-
-    def spawn(self, number: int, name: str, command: str) -> None:
-        line = f"echo $$ > /var/{name}.pid; exec {command}"
-        with (self.logs / f"{name}.log").open("ab") as log:
-            self.processes[name] = subprocess.Popen(
-                [*self.hosts[number].enter, "sh", "-c", line], stdout=log, stderr=log
-            )
-
-    def signal(self, number: int, name: str, signal: str) -> None:
-        self.hosts[number].run(f"kill -{signal} $(cat /var/{name}.pid)")
-
-    def serve(self, number: int, environment: str = "") -> None:
-        """Do what systemd does with the unit."""
-        self.hosts[number].run("install -d -o raftmq -g raftmq -m 0700 /var/lib/raftmq")
-        (start,) = re.findall(r"^ExecStart=(.*)$", (ROOT / "deploy/systemd/raftmq.service").read_text(), re.MULTILINE)
-        user = "setpriv --reuid=raftmq --regid=raftmq --clear-groups"
-        self.spawn(number, f"node-{number}", f"{user} env RAFTMQ_NODE={number} {environment} {start}")
-
-    def stop(self, number: int, signal: str) -> int:
-        self.signal(number, f"node-{number}", signal)
-        return self.processes[f"node-{number}"].wait(120)
-
-    def count(self, number: int, event: str) -> int:
-        return (self.logs / f"node-{number}.log").read_text().count(event)
-
-    # -- files -------------------------------------------------------------------------------------------------------
-
-    def copy_certificates(self, number: int) -> None:
-        if number != 1:
-            for name in ("ca.pem", "access.seed", f"node-{number}.key", f"node-{number}.pem"):
-                self.write(number, f"{CERTS}/{name}", self.run(f"cat {CERTS}/{name}"))
-        self.hosts[number].run(manual("operate/deploying.md", "chown raftmq").replace("node-1", f"node-{number}"))
+class Site(Deployment):
+    """Three hosts, their operator and the application."""
 
     def give_application_its_files(self) -> None:
         for name in ("ca.pem", "billing.pem"):
@@ -114,9 +46,6 @@ class Site:
         self.until(lambda: self.count(number, "not in a cluster yet") + self.count(number, "serving clients") > before)
 
     # -- what the operator and the application see -------------------------------------------------------------------
-
-    def status(self) -> str:
-        return self.run("raftmq cluster status || true")
 
     def reported(self, protocol: str, what: str) -> list[str]:
         return re.findall(rf"^{protocol} {what} (.*)\n", (self.logs / "application.log").read_text(), re.MULTILINE)
@@ -153,11 +82,11 @@ def grow_to_three_nodes(site: Site) -> None:
     config = yaml.safe_load(site.run(f"cat {CONFIG}"))
     config["nodes"] += [config["nodes"][0] | {"id": number, "host": f"mq{number}"} for number in (2, 3)]
     site.write(1, "/etc/raftmq/that.yml", yaml.safe_dump(config))
-    site.run(f"cd /etc/raftmq && {manual('operate/operating.md', 'raftmq certs create')}")
-    add = manual("operate/operating.md", "raftmq cluster add-node 4")
+    site.run(f"RAFTMQ_CONFIG=/etc/raftmq/that.yml {manual(ADD_NODE, 'raftmq certs create')}")
+    add = manual(ADD_NODE, "raftmq cluster add-node 4")
     for number in (2, 3):
         site.set_up(number)
-        site.run(add.replace("4", str(number)).replace("HOST:PEER_PORT", f"mq{number}:9501"))
+        site.run(add.replace("4", str(number)))
     site.until(lambda: "replication_factor=3" in site.status())
     for protocol in PROTOCOLS:
         site.run(
@@ -211,7 +140,7 @@ def replace_a_host(site: Site) -> None:
     site.stop(2, "KILL")
     site.hosts[2].run("rm -rf /var/lib/raftmq /etc/raftmq")
     site.set_up(2)
-    repair = manual("operate/operating.md", "raftmq cluster repair-node").replace("3", "2")
+    repair = manual("operate/runbooks/lost-disk.md", "raftmq cluster repair-node").replace("3", "2")
     site.until(lambda: "done" in site.run(f"{repair} || true"))  # it is rejected while leaders are being elected
 
 
@@ -235,7 +164,7 @@ def site(tmp_path: Path) -> Iterator[Site]:
     if reason := why_missing():
         pytest.skip(reason)
     with hosts(list(ADDRESSES.values()), tmp_path) as machines:
-        made = Site(machines, tmp_path)
+        made = Site(machines, ADDRESSES, tmp_path)
         yield made
     for process in made.processes.values():
         process.wait(60)  # they have ended with their hosts

@@ -59,7 +59,7 @@ async def _explain_across_broken_links(target: Target, subject: Subject) -> Expl
     behind a network partition looks the same as one that is down.
     """
     from raftmq.cli.commands.cluster import take_snapshot
-    from raftmq.node.monitoring.diagnostics import explain_subject
+    from raftmq.node.monitoring.diagnostics import explain_subject, link_runbook
 
     try:
         async with target.during_outage() as client:
@@ -69,6 +69,7 @@ async def _explain_across_broken_links(target: Target, subject: Subject) -> Expl
     found = explain_subject(snapshot, subject) if snapshot.find_broken_links(snapshot.views) else None
     if found is None or found.level.value == "healthy":
         return None
+    link_runbook(found)
     steps = tuple(NextStep(*step) for step in found.steps)
     return Explanation(found.level.value, found.cause, tuple(found.evidence), steps)
 

@@ -9,6 +9,7 @@ from raftmq.common.auth.acl_rules import is_own
 from raftmq.health.assessment import Snapshot, count, duration, findings
 from raftmq.node.broker.dispatch.request_validation import milliseconds
 from raftmq.node.monitoring.group_diagnostics import name_sources
+from raftmq.node.monitoring.runbooks import page_for
 from raftmq.node.monitoring.stuck_queues import cause_of
 from raftmq.v1 import monitoring_pb2, transactions_pb2
 from raftmq.v1.monitoring_pb2 import URGENCY_NOW, URGENCY_SOON, Concern
@@ -26,6 +27,14 @@ def worst_first(concerns: Iterable[Concern]) -> list[Concern]:
         return concern.urgency, is_application, -concern.lasting.ToMilliseconds()
 
     return sorted(concerns, key=rank)
+
+
+def with_runbook(concern: Concern) -> Concern:
+    """Append the manual's page for an alert to its detail, and return the alert."""
+    page = page_for(f"{concern.title}: {concern.detail}", concern.WhichOneof("subject"))
+    sentences = (concern.detail.removesuffix("."), f"See {page} in the manual.")
+    concern.detail = ". ".join(filter(None, sentences))
+    return concern
 
 
 def of_nodes(snapshot: Snapshot) -> Iterator[Concern]:

@@ -14,7 +14,7 @@ from typing import Literal
 from raftmq.common.auth.acl_rules import Resource
 from raftmq.common.auth.permissions import Sees
 from raftmq.health import saturation
-from raftmq.health.assessment import SILENT_CAUSES, Level, Snapshot, count, duration, health, name_nodes
+from raftmq.health.assessment import SILENT_CAUSES, Level, Snapshot, count, duration, findings, health, name_nodes
 from raftmq.health.types import (
     ClusterNodeDescription,
     OperationDescription,
@@ -22,11 +22,14 @@ from raftmq.health.types import (
     Saturation,
     TopicDescription,
 )
+from raftmq.node.monitoring.runbooks import page_for
 
 Subject = Literal["cluster"] | int | tuple[str, int]
 """The whole cluster, a node's id, or a topic and a partition."""
 
 _CHECK_NETWORK = "check the network and firewalls between the nodes, also with large packets", "ping -M do -s 1472 HOST"
+_IN_NO_CLUSTER = "is not in the cluster that the request names"
+"""How a node rejects its peers' calls while it waits to be repaired."""
 
 
 @dataclass(slots=True)
@@ -44,6 +47,12 @@ def warn_of_partial_view(explanation: Explanation, node: int) -> None:
         0, f"this is the view of node {node}, which reaches no majority: the others may run behind a network partition"
     )
     explanation.steps.insert(0, ("first ask every node whether it is running", "raftmq cluster status"))
+
+
+def link_runbook(explanation: Explanation, subject: str | None = None) -> None:
+    """Add a last step that names the manual's page for the problem, if there is a problem."""
+    if explanation.level is not Level.HEALTHY:
+        explanation.steps.append((f"see {page_for(explanation.cause, subject)} in the manual", ""))
 
 
 def explain_subject(snapshot: Snapshot, subject: Subject) -> Explanation | None:
@@ -148,6 +157,9 @@ def explain_partition(
             ),
         ]
         return Explanation(Level.UNAVAILABLE, cause, evidence, steps)
+    name = f" of {topic.name}/{partition.partition} "
+    if damage := sorted({text for view in snapshot.views.values() for text in view.damage if name in text}):
+        return Explanation(Level.DEGRADED, damage[0], [*damage[1:], *evidence])
     if partition.in_sync and missing:
         cause = f"the partition is under-replicated: {name_nodes(missing)} not in sync"
         return Explanation(Level.DEGRADED, cause, evidence, to_start or [("check again in a few seconds", again)])
@@ -218,6 +230,9 @@ def explain_node(snapshot: Snapshot, number: int) -> Explanation | None:
         cause = "the node keeps falling behind: until it is steady, it is an in-sync replica only where it is needed"
         steps = [("check its network, its disk and the other programs on its host", "")]
         return Explanation(Level.DEGRADED, cause, evidence, steps)
+    reported = [finding.text for finding in findings(snapshot) if finding.node == number]
+    if problems := list(dict.fromkeys([*(view.damage if view else ()), *reported])):
+        return Explanation(Level.DEGRADED, problems[0], [*problems[1:], *evidence])
     if node.leaving:
         cause = "the node is drained, and gets no new replicas"
         steps = [
@@ -258,6 +273,16 @@ def _silent_node(snapshot: Snapshot, number: int, evidence: list[str]) -> Explan
     if number not in snapshot.away:
         cause = "the node is running and other nodes can reach it, but the node that you are connected to cannot"
         return Explanation(Level.DEGRADED, cause, evidence, [("check the network between the two nodes", "")])
+    if _IN_NO_CLUSTER in why:
+        cause = (
+            "the node is running, but is not in this cluster: its data directory may be empty, or belong to another "
+            "cluster"
+        )
+        steps = [
+            ("check that the right disk is mounted; its log and its /readyz give the reason", ""),
+            ("if its disk is lost, rebuild its replicas from the other nodes", f"raftmq cluster repair-node {number}"),
+        ]
+        return Explanation(Level.DEGRADED, cause, evidence, steps)
     disk = next((node.disk for node in snapshot.cluster.nodes if node.info.node_id == number), "")
     if disk in ("low", "full"):
         evidence.insert(

@@ -178,7 +178,7 @@ class MonitoringService:
             ]
         )
         response.total = len(found)
-        response.concerns.extend(found[:CONCERNS_MAX])
+        response.concerns.extend(map(alerts.with_runbook, found[:CONCERNS_MAX]))
         response.notices.extend(notices(snapshot))
         response.nodes.extend(node_overviews(snapshot))
         return response
@@ -396,6 +396,7 @@ class MonitoringService:
         self, request: monitoring_pb2.ExplainRequest, context: CallContext
     ) -> monitoring_pb2.ExplainResponse:
         found = await self._explained(request, context)
+        diagnostics.link_runbook(found, request.WhichOneof("subject"))
         is_cut_off = bool(self._dispatcher.connections.rejection) or self._dispatcher.has_lost_quorum(CONTROLLER_GROUP)
         if is_cut_off:
             diagnostics.warn_of_partial_view(found, self._view.controller.node_id)
