@@ -296,6 +296,8 @@ def _rejected(batch: _Batch, error: RaftmqError) -> Response:
     if isinstance(error, KeyRequired):
         about = {"batch_index": int(error.metadata["position"]), "batch_index_error_message": error.message}
         return {**_failed(batch.index, code_of(error), error.message), "record_errors": [about]}
+    if "raw_size_max" in error.metadata:  # clients would retry CORRUPT_MESSAGE until their timeout
+        return _failed(batch.index, ErrorCode.MESSAGE_TOO_LARGE, error.message)
     return _failed(batch.index, code_of(error), error.message)
 
 

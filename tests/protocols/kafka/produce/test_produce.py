@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 
 from raftmq.common import rpc_methods
+from raftmq.core.records import kafka_batch
 from raftmq.core.records.batch import check_batch, make_batch, plain_records
 from raftmq.errors import KeyRequired, RaftmqError
 from raftmq.node.broker.dispatch.checked_append import CheckedAppend
@@ -119,6 +120,22 @@ def test_the_size_limit_applies_to_the_compressed_batch(cluster: FrontEndCluster
             for codec, code in (("zstd", ErrorCode.NONE), ("none", ErrorCode.MESSAGE_TOO_LARGE)):
                 send(kafka, topic, batch_of(codec, records=[(None, b"x" * size, [])]), 0)
                 assert (await results(kafka))[0].error_code == code
+
+    cluster.run(scenario())
+
+
+@pytest.mark.parametrize("codec", ["zstd", "snappy"])
+@pytest.mark.parametrize(("policy", "producer"), [("delete", {}), ("compact", {"id": 7, "epoch": 0, "sequence": 0})])
+def test_batch_that_is_too_large_to_decompress_gets_an_error_that_clients_do_not_retry(
+    cluster: FrontEndCluster, monkeypatch: pytest.MonkeyPatch, codec: str, policy: str, producer: dict[str, int]
+) -> None:
+    monkeypatch.setattr(kafka_batch, "RAW_SIZE_MAX", 10_000)
+
+    async def scenario() -> None:
+        topic = await new_topic(cluster, 1, cleanup_policy=policy)
+        async with cluster.kafka_requests(1) as kafka:
+            send(kafka, topic, batch_of(codec, records=[(b"key", bytes(20_000), [])], **producer), 0)
+            assert (await results(kafka))[0].error_code == ErrorCode.MESSAGE_TOO_LARGE
 
     cluster.run(scenario())
 
