@@ -53,8 +53,12 @@ type Delivery struct {
 func (d *Delivery) Wait(ctx context.Context) (Receipt, error) {
 	select {
 	case <-d.batch.done:
-		return d.batch.entries[d.index].receipt, d.batch.entries[d.index].err
 	case <-ctx.Done():
+	}
+	select {
+	case <-d.batch.done: // a known result wins over an ended context
+		return d.batch.entries[d.index].receipt, d.batch.entries[d.index].err
+	default:
 		return Receipt{}, contextError(ctx, Unknown)
 	}
 }

@@ -56,6 +56,20 @@ func TestProducerFailsOnlyTheRecordsThatTheTopicRejects(t *testing.T) {
 	}
 }
 
+func TestDeliveryReturnsAKnownResultAfterItsContextHasEnded(t *testing.T) {
+	client := connect(t, clusterConfig(t))
+	producer := newProducer(t, client, raftmq.ProducerConfig{Topic: fill(t, client, "a")})
+	delivery := must(producer.Enqueue(t.Context(), record("b")))
+	must(delivery.Wait(t.Context()))
+	ended, cancel := context.WithCancel(t.Context())
+	cancel()
+	for range 100 { // a select chooses at random
+		if receipt, err := delivery.Wait(ended); err != nil || receipt.Offset != 1 {
+			t.Fatalf("got %v and %v", receipt, err)
+		}
+	}
+}
+
 func TestProducerStoresARecordOnceAfterALostResponse(t *testing.T) {
 	direct := connect(t, clusterConfig(t))
 	topic := fill(t, direct, "a")
