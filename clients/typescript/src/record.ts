@@ -131,10 +131,17 @@ function encodeOtherFields(record: NewRecord): Uint8Array | undefined {
   }
 }
 
+function toWireHeader({ name, value }: Header): { name: string; value: Buffer } {
+  if (typeof value !== "string" && !isUint8Array(value)) {
+    throw invalidArgument("record", `its header "${name}" must be a string or a Uint8Array`);
+  }
+  return { name, value: toBuffer(value) };
+}
+
 function otherFieldsOf({ headers, timestampMs, deliverAtMs, expiresAtMs, priority }: NewRecord): WireRecord {
   try {
     return create(RecordSchema, {
-      headers: headerList(headers ?? []).map(({ name, value }) => ({ name, value: toBuffer(value) })),
+      headers: headerList(headers ?? []).map(toWireHeader),
       timestampMs: BigInt(timestampMs ?? 0),
       deliverAtMs: BigInt(deliverAtMs ?? 0),
       expiresAtMs: BigInt(expiresAtMs ?? 0),

@@ -28,6 +28,15 @@ test("a record without a value and a worker without a handler are rejected", nee
   await assert.rejects(client.work({ topic, group: "g" }, undefined as never), { field: "handler" });
 });
 
+test("a producer names a header whose value is not text or bytes", needsCluster, async (t) => {
+  const client = await open(t);
+  const producer = await client.producer(await createTopic(client, { partitions: 1 }));
+  for (const retries of [3, undefined]) {
+    const sent = producer.send({ value: "a book", headers: { retries } as never });
+    await assert.rejects(sent, { reason: "INVALID_ARGUMENT", message: /header "retries"/ });
+  }
+});
+
 test("a producer keeps the order of calls while its buffer is full", needsCluster, async (t) => {
   const client = await open(t);
   const topic = await createTopic(client, { partitions: 1 });
