@@ -550,4 +550,5 @@ class Producer:
 
 
 def _too_large(size: int, most: int) -> MessageTooLarge:
-    return MessageTooLarge(f"the record has {size} bytes, but the limit is {most}", field="value")
+    limit = f"{most} (the setting max_batch_bytes, less the batch header)"
+    return MessageTooLarge(f"the record has {size} bytes before compression, but the limit is {limit}", field="value")

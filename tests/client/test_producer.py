@@ -226,7 +226,7 @@ async def test_lowering_max_batch_bytes_while_producing_loses_no_record(
         receipts = [producer.send_nowait(value) for value in values[40:]]
         offsets += [(await receipt).offset for receipt in receipts]
         assert producer.buffered_bytes == 0
-        with pytest.raises(errors.MessageTooLarge):
+        with pytest.raises(errors.MessageTooLarge, match="max_batch_bytes"):
             producer.send_nowait(bytes(1_100))
         with pytest.raises(errors.MessageTooLarge):
             await producer.send_batch([NewRecord(value) for value in values[:12]])

@@ -209,4 +209,4 @@ async def test_interceptor_rejects_an_oversized_message_in_every_call_type(kind:
         await call.write(bytes(1025))
         error = await refused(call)
         assert (type(error), error.outcome) == (MessageTooLarge, Outcome.NOT_APPLIED)
-        assert "1024" in error.message
+        assert "1024 (the setting limits.max_message_bytes)" in error.message

@@ -221,7 +221,9 @@ class CallInterceptor(aio.ServerInterceptor):  # type: ignore[type-arg]  # canno
 
     def _parsed(self, method: str, data: bytes, parse: Parse) -> Any:
         if len(data) > (limit := self._limits.message_bytes + self._limits.extra_bytes.get(method, 0)):
-            raise MessageTooLarge(f"the request has {len(data)} bytes, but the limit is {limit}")
+            raise MessageTooLarge(
+                f"the request has {len(data)} bytes, but the limit is {limit} (the setting limits.max_message_bytes)"
+            )
         try:
             return parse(data)
         except DecodeError:
