@@ -46,7 +46,8 @@ func (c *Client) Work(ctx context.Context, config WorkerConfig, handle Handler) 
 }
 
 // WorkBatches is like [Client.Work], but passes the messages that arrive together in one call. It does not wait for a
-// batch to fill. After a failure, each message of the batch is retried alone.
+// batch to fill. After a failure, each message of the batch is retried alone. [ErrDeadLetter] makes all of them dead
+// letters, so return it only for a batch of one.
 func (c *Client) WorkBatches(ctx context.Context, config WorkerConfig, handle BatchHandler) error {
 	if config.Concurrency < 0 || config.Concurrency > maxConcurrency {
 		return invalidArgument("Concurrency", "must be from 1 to %d", maxConcurrency)

@@ -78,7 +78,8 @@ export class Client {
 
   /**
    * Is like `work`, but passes the messages that arrive together in one call. It does not wait for a batch to fill.
-   * After a failure, each message of the batch is retried alone.
+   * After a failure, each message of the batch is retried alone. `DeadLetter` makes all of them dead letters, so throw
+   * it only for a batch of one.
    */
   async workBatches(options: WorkerOptions, handler: BatchHandler): Promise<void> {
     await new Worker(this.#connection, options, checked(handler)).run();
