@@ -58,14 +58,14 @@ class TopicPattern(RegexParser[Build]):
 
     def _entered(self, states: Iterable[int], *, begins: bool, ends: bool) -> frozenset[int]:
         allowed = {"^": begins, "$": ends}
-        found: set[int] = set()
+        entered: set[int] = set()
         waiting = list(states)
         while waiting:
             state = waiting.pop()
-            if state not in found and allowed.get(self._anchors.get(state, ""), True):
-                found.add(state)
+            if state not in entered and allowed.get(self._anchors.get(state, ""), True):
+                entered.add(state)
                 waiting += self._skips[state]
-        return frozenset(found)
+        return frozenset(entered)
 
     # -- building ----------------------------------------------------------------------------------------------------
 

@@ -37,8 +37,8 @@ def directory_name(node: int) -> str:
 
 def node_of_directory(name: str) -> NodeId | None:
     """Return the node id in a data directory name such as "node-1002", or None for any other name."""
-    found = _DIRECTORY.fullmatch(name)
-    return None if found is None else NodeId(int(found[1]))
+    match = _DIRECTORY.fullmatch(name)
+    return None if match is None else NodeId(int(match[1]))
 
 
 def process_directories(parent: Path) -> dict[NodeId, Path]:

@@ -119,8 +119,8 @@ class RegexParser(ABC, Generic[T]):
             return frozenset(char)
         escaped = self._take()
         if escaped.lower() in _CLASSES:
-            found = _CLASSES[escaped.lower()]
-            return found if escaped.islower() else self._every - found
+            characters = _CLASSES[escaped.lower()]
+            return characters if escaped.islower() else self._every - characters
         if escaped.isalnum():
             raise ValueError(f"the escape sequence '\\{escaped}' is not supported")
         return frozenset(escaped)
@@ -128,7 +128,7 @@ class RegexParser(ABC, Generic[T]):
     def _class(self) -> frozenset[str]:
         is_negated = self._peek() == "^"
         self._at += is_negated
-        found: set[str] = set()
+        characters: set[str] = set()
         is_first = True
         while is_first or self._peek() != "]":
             is_first = False
@@ -140,11 +140,11 @@ class RegexParser(ABC, Generic[T]):
                     raise ValueError(
                         "a character range must be two single characters in ascending order, such as [a-z]"
                     )
-                found |= {char for char in self._every if min(low) <= char <= min(high)}
+                characters |= {char for char in self._every if min(low) <= char <= min(high)}
             else:
-                found |= low
+                characters |= low
         self._at += 1
-        listed = self._equivalents(frozenset(found))
+        listed = self._equivalents(frozenset(characters))
         return self._every - listed if is_negated else listed
 
     def _repeated(self, part: T) -> T:

@@ -104,13 +104,13 @@ class _Compiler(TopicPattern):
         return chars | {char.swapcase() for char in chars if char.isascii()} if self._ignore_case else chars
 
     def _extension(self) -> Build:
-        if (found := _LOOKAROUND.match(self._text, self._at)) is None:
+        if (match := _LOOKAROUND.match(self._text, self._at)) is None:
             if not self._text.startswith("?:", self._at):
                 raise ValueError("a group that begins with '(?' must be '(?:', a lookahead or a lookbehind")
             return super()._extension()
         if self._is_in_lookaround:
             raise ValueError("a lookahead or lookbehind must not contain another one")
-        self._at = found.end()
+        self._at = match.end()
         self._is_in_lookaround = True
         inner = self._group()
         self._is_in_lookaround = False
@@ -118,7 +118,7 @@ class _Compiler(TopicPattern):
         def build(after: int) -> int:
             state = self._state(skips=(after,))
             end = self._state()
-            self._lookarounds[state] = _Lookaround(inner(end), end, bool(found[1]), found[2] == "!")
+            self._lookarounds[state] = _Lookaround(inner(end), end, bool(match[1]), match[2] == "!")
             return state
 
         return build
@@ -156,13 +156,13 @@ class _Compiler(TopicPattern):
         for state, earlier in position.threads:
             if (left := self._undecided(earlier, position, ends)) is not None:
                 waiting.append((state, left))
-        found: set[_Thread] = set()
+        visited: set[_Thread] = set()
         while waiting:
             self._spend(2)
             state, conditions = thread = waiting.pop()
-            if thread in found or not allowed.get(self._anchors.get(state, ""), True):
+            if thread in visited or not allowed.get(self._anchors.get(state, ""), True):
                 continue
-            found.add(thread)
+            visited.add(thread)
             if (look := self._lookarounds.get(state)) is not None:
                 if look.is_behind and (look.end in behind) == look.is_negated:
                     continue
@@ -171,7 +171,7 @@ class _Compiler(TopicPattern):
                     continue
                 conditions |= left
             waiting += [(after, conditions) for after in self._skips[state]]
-        return {thread for thread in found if self._reads[thread[0]][0]}, behind
+        return {thread for thread in visited if self._reads[thread[0]][0]}, behind
 
     def _reached(self, states: _States, position: _Position, ends: bool) -> _States:
         reached = self._entered(states, begins=position.begins, ends=ends)
@@ -188,7 +188,7 @@ class _Compiler(TopicPattern):
         for state, states in conditions:
             look = self._lookarounds[state]
             reached = self._reached(states, position, ends)
-            reading = frozenset(one for one in reached if self._reads[one][0])
+            reading = frozenset(reached_state for reached_state in reached if self._reads[reached_state][0])
             if look.end not in reached and reading and not ends:
                 left.add((state, reading))
             elif (look.end in reached) == look.is_negated:

@@ -186,9 +186,9 @@ class Schema(Generic[SettingsT]):
         """Find a setting by the name that a user typed: `retention` finds `retention_ms`. Raises ValueError, which
         suggests a similar name."""
         word = name.strip().lower().replace("-", "_")
-        found = self._settings.get(word) or self._settings.get(f"{word}_ms")
-        if found is not None:
-            return found
+        option = self._settings.get(word) or self._settings.get(f"{word}_ms")
+        if option is not None:
+            return option
         raise ValueError(self._no_setting(name))
 
     def _no_setting(self, name: str) -> str:
@@ -198,7 +198,7 @@ class Schema(Generic[SettingsT]):
 
     def parse(self, words: Iterable[str]) -> dict[str, Value]:
         """Parse words of the form ``NAME=VALUE``. Raises ValueError."""
-        found: dict[str, Value] = {}
+        values: dict[str, Value] = {}
         for word in words:
             name, separator, text = word.partition("=")
             option = self[name]
@@ -206,8 +206,8 @@ class Schema(Generic[SettingsT]):
                 raise ValueError(
                     f"'{word}' is not in the form SETTING=VALUE: {option.name} must be {option.kind.value}"
                 )
-            found[option.name] = option.parse(text)
-        return found
+            values[option.name] = option.parse(text)
+        return values
 
     def words(self, values: Mapping[str, Value]) -> list[str]:
         """Format a mapping of setting names to values as ``NAME=VALUE`` strings."""
@@ -242,7 +242,7 @@ class Schema(Generic[SettingsT]):
         """Return the settings that are set in the protobuf `message`, by name. Raises InvalidArgument for a negative
         duration, and for an unknown enum value unless `strict` is False, which omits that setting.
         """
-        found: dict[str, Value] = {}
+        values: dict[str, Value] = {}
         for option in self:
             owner, name = _owner(message, option.path)
             descriptor = owner.DESCRIPTOR.fields_by_name[name]
@@ -266,8 +266,8 @@ class Schema(Generic[SettingsT]):
                 value = words[value]
             elif option.negated:
                 value = not value
-            found[option.name] = value or option.default if option.zero_is_default else value
-        return found
+            values[option.name] = value or option.default if option.zero_is_default else value
+        return values
 
     def write(self, values: Mapping[str, Value], message: Any, prefix: str = "") -> None:
         """Write `values`, keyed by the settings' names, into `message`.
@@ -333,7 +333,7 @@ class Schema(Generic[SettingsT]):
 
     def from_log(self, message: Any) -> SettingsT:
         """Read the settings from a protobuf event in the metadata log. Raises ValueError for an unknown enum value."""
-        found: dict[str, Value] = {}
+        values: dict[str, Value] = {}
         for option in self:
             path = option.log or option.name
             owner, leaf = _owner(message, path)
@@ -348,8 +348,8 @@ class Schema(Generic[SettingsT]):
                 if not value:
                     continue
                 value = bool(value - 1) if option.kind is Kind.BOOL else option.choices[value - 1]
-            found[option.name] = value or option.default if option.zero_is_default else value
-        return self._class(**found)
+            values[option.name] = value or option.default if option.zero_is_default else value
+        return self._class(**values)
 
 
 def _parent(path: str) -> str:

@@ -109,7 +109,7 @@ def _broker_name(prefix: str, name: str) -> str:
 
 
 def _escape(name: str) -> str:
-    return _INVALID.sub(lambda found: f"_x{ord(found[0]):x}_", name)
+    return _INVALID.sub(lambda match: f"_x{ord(match[0]):x}_", name)
 
 
 def _shorten(escaped: str, length_max: int, original: str) -> str:

@@ -75,8 +75,8 @@ def seeds_in(text: bytes) -> dict[str, bytes]:
     Return the seeds in file order, each keyed by a fingerprint that does not reveal it. Lines that are not seeds are
     ignored.
     """
-    found = (bytes.fromhex(line.decode()) for line in map(bytes.strip, text.splitlines()) if _SEED.fullmatch(line))
-    return {hmac.digest(seed, b"name", "sha256")[:8].hex(): seed for seed in found}
+    seeds = (bytes.fromhex(line.decode()) for line in map(bytes.strip, text.splitlines()) if _SEED.fullmatch(line))
+    return {hmac.digest(seed, b"name", "sha256")[:8].hex(): seed for seed in seeds}
 
 
 class Seeds:

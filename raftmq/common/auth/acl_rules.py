@@ -166,9 +166,9 @@ def with_rules(rules: Rules, changed: Collection[Rule]) -> Rules:
     lengths: dict[str, set[int]] = {}
     for rule in changed:
         if rule.user not in by_user:
-            known = rules.get(rule.user)
-            by_user[rule.user] = {} if known is None else copied(known.by_name)
-            lengths[rule.user] = set(() if known is None else known.prefix_lengths)
+            user_rules = rules.get(rule.user)
+            by_user[rule.user] = {} if user_rules is None else copied(user_rules.by_name)
+            lengths[rule.user] = set(() if user_rules is None else user_rules.prefix_lengths)
         if rule.name.endswith("*"):
             lengths[rule.user].add(len(rule.name) - 1)
         if rule.allow | rule.deny:
@@ -194,8 +194,8 @@ def copied(mapping: Mapping[KeyT, ValueT]) -> dict[KeyT, ValueT]:
 
 def all_rules(rules: Rules) -> list[Rule]:
     """Return all rules, sorted by user, resource and name."""
-    found = chain.from_iterable(its_rules.by_name.values() for its_rules in rules.values())
-    return sorted(found, key=lambda rule: rule.key)
+    flattened = chain.from_iterable(its_rules.by_name.values() for its_rules in rules.values())
+    return sorted(flattened, key=lambda rule: rule.key)
 
 
 def rights(rules: Rules, user: str, resource: Resource, name: str, granted: Iterable[UserRules] = ()) -> int:
@@ -205,9 +205,9 @@ def rights(rules: Rules, user: str, resource: Resource, name: str, granted: Iter
     the number of rules.
     """
     allowed = denied = 0
-    for found in (rules.get(user), rules.get(EVERYONE), *granted):
-        if found is not None:
-            for rule in found.matching(resource, name):
+    for user_rules in (rules.get(user), rules.get(EVERYONE), *granted):
+        if user_rules is not None:
+            for rule in user_rules.matching(resource, name):
                 allowed |= rule.allow
                 denied |= rule.deny
     remaining = allowed & ~denied
@@ -216,8 +216,8 @@ def rights(rules: Rules, user: str, resource: Resource, name: str, granted: Iter
 
 def is_denied(rules: Rules, user: str, resource: Resource, name: str, operation: int) -> bool:
     """Return whether a rule explicitly denies the operation, as opposed to no rule allowing it."""
-    found = (rules[who] for who in (user, EVERYONE) if who in rules)
-    return any(rule.deny & operation for one in found for rule in one.matching(resource, name))
+    rule_sets = (rules[who] for who in (user, EVERYONE) if who in rules)
+    return any(rule.deny & operation for user_rules in rule_sets for rule in user_rules.matching(resource, name))
 
 
 def names(operations: int) -> list[str]:
@@ -244,14 +244,14 @@ def rule_from_proto(rule: rules_pb2.AccessRule, field: str) -> Rule:
 
 def _operations(numbers: Iterable[int], field: str) -> int:
     """Convert the API's operation numbers to the log's bit mask, in which the first operation is the lowest bit."""
-    found = 0
+    mask = 0
     for number in numbers:
         if not 1 <= number <= len(Operation):
             raise InvalidArgument(
                 f"unknown operation {number} in the ACL rule: it must be from 1 to {len(Operation)}", field=field
             )
-        found |= 1 << (number - 1)
-    return found
+        mask |= 1 << (number - 1)
+    return mask
 
 
 def rule_to_proto(rule: Rule) -> rules_pb2.AccessRule:

@@ -129,15 +129,15 @@ class Authenticator:
         """Look up an ``authorization`` value in the cache of verified credentials, and return its caller if still
         valid.
         """
-        known = self._known.get(self._name_of(authorization))
-        if known is None or known.expires_s <= self._clock():
+        cached_login = self._known.get(self._name_of(authorization))
+        if cached_login is None or cached_login.expires_s <= self._clock():
             return None
         users = self._users()
-        if known.users is not users:
-            if known.session is None or ended(known.session, users):
+        if cached_login.users is not users:
+            if cached_login.session is None or ended(cached_login.session, users):
                 return None
-            known.users = users
-        return known.caller
+            cached_login.users = users
+        return cached_login.caller
 
     def _name_of(self, authorization: str) -> str:
         """Return the cache key of a credential. Passwords and long tokens are hashed, so that none stays in memory."""
@@ -215,8 +215,8 @@ class Authenticator:
 
     def groups(self, ids: Iterable[int]) -> frozenset[TokenGroup]:
         """Return the groups that a session or a forwarded call names, without those that have no roles on this node."""
-        known = {} if self._tokens is None else self._tokens.groups
-        return frozenset(known[one] for one in ids if one in known)
+        groups_by_id = {} if self._tokens is None else self._tokens.groups
+        return frozenset(groups_by_id[group_id] for group_id in ids if group_id in groups_by_id)
 
     async def _by_password(self, credential: str, address: str) -> Caller:
         try:
@@ -250,7 +250,9 @@ class Authenticator:
         for mechanism in rabbitmq_passwords.MECHANISMS:
             if (imported := self._users().verifier(name, mechanism)) is not None:
                 return partial(rabbitmq_passwords.matches, imported)
-        mechanism = next((one for one in MECHANISMS if self._users().verifier(name, one)), next(iter(MECHANISMS)))
+        mechanism = next(
+            (mechanism for mechanism in MECHANISMS if self._users().verifier(name, mechanism)), next(iter(MECHANISMS))
+        )
         return partial(matches, self._verifier(name, mechanism))
 
     # -- access keys -------------------------------------------------------------------------------------------------

@@ -40,7 +40,7 @@ def make_assertion(pems: Pems, challenge: str) -> bytes:
     key = serialization.load_pem_private_key(pems.key, None)
     chain = [x509.load_pem_x509_certificate(pem) for label, pem in blocks(pems.certificate) if label == "CERTIFICATE"]
     content = {"aud": AUDIENCE, "nonce": challenge, "exp": int(time.time()) + VALID_S}
-    ders = [base64.b64encode(one.public_bytes(serialization.Encoding.DER)).decode() for one in chain]
+    ders = [base64.b64encode(certificate.public_bytes(serialization.Encoding.DER)).decode() for certificate in chain]
     if not (algorithms := algorithms_of(chain[0].public_key())):
         kind = type(key).__name__.removesuffix("PrivateKey")
         size = f" of {bits} bits" if (bits := getattr(key, "key_size", 0)) else ""

@@ -187,11 +187,11 @@ def claims_of(
     if (algorithm := jwt.get_unverified_header(token).get("alg", "")) not in algorithms:
         raise jwt.InvalidAlgorithmError("The specified alg value is not allowed")
     # `nbf` says when a token becomes valid, whereas `iat` only says when it was issued (RFC 7519, section 4.1).
-    found: dict[str, Any] = jwt.decode(
+    claims: dict[str, Any] = jwt.decode(
         token, jwt.Key.load(key, algorithm), algorithms=[algorithm], audience=audience, leeway=CLOCK_SKEW_S,
         options={"require": list(needed), "verify_iat": False}, **expected,  # type: ignore[arg-type]
     )  # fmt: skip
-    return found
+    return claims
 
 
 @cache
@@ -210,10 +210,10 @@ def read_keys(source: str | Path) -> tuple[_Key, ...]:
     if len(data) > KEYS_BYTES_MAX:
         raise ValueError(f"{source} has more than {KEYS_BYTES_MAX} bytes, which is too large for a key file")
     data = data.removeprefix(BOM_UTF8)
-    found = _of_pem(data) if data.lstrip().startswith(b"-----BEGIN") else _of_key_set(data)
-    if not found:
+    keys = _of_pem(data) if data.lstrip().startswith(b"-----BEGIN") else _of_key_set(data)
+    if not keys:
         raise ValueError(f"{source} contains no usable public key: a key must be {USABLE}")
-    return tuple(found[:KEYS_MAX])
+    return tuple(keys[:KEYS_MAX])
 
 
 def _fetch(address: str) -> bytes:
@@ -250,7 +250,7 @@ def _of_pem(data: bytes) -> list[_Key]:
 
     from raftmq.common.tls.pem import blocks
 
-    found = []
+    keys = []
     for label, pem in blocks(data):
         if label == "CERTIFICATE":
             key: PublicKeyTypes = x509.load_pem_x509_certificate(pem).public_key()
@@ -258,8 +258,8 @@ def _of_pem(data: bytes) -> list[_Key]:
             key = load_pem_public_key(pem)
         else:
             raise ValueError(f"a key file must contain public keys or certificates, not '{label}'")
-        found.append(_Key("", key, algorithms_of(key)))
-    return [key for key in found if key.algorithms]
+        keys.append(_Key("", key, algorithms_of(key)))
+    return [key for key in keys if key.algorithms]
 
 
 def _of_key_set(data: bytes) -> list[_Key]:
@@ -270,7 +270,7 @@ def _of_key_set(data: bytes) -> list[_Key]:
     listed = content.get("keys") if isinstance(content, dict) else None
     if not isinstance(listed, list):
         raise ValueError("found neither PEM nor a JSON web key set with a 'keys' list")
-    found = []
+    keys = []
     for item in listed:
         if not isinstance(item, dict) or item.get("kty") not in ("RSA", "EC", "OKP") or item.get("use") == "enc":
             continue
@@ -282,8 +282,8 @@ def _of_key_set(data: bytes) -> list[_Key]:
         if named := item.get("alg"):
             same = _ED25519 if named in _ED25519 else (named,)
             algorithms = tuple(name for name in algorithms if name in same)
-        found.append(_Key(str(item.get("kid", "")), key, algorithms))
-    return [key for key in found if key.algorithms]
+        keys.append(_Key(str(item.get("kid", "")), key, algorithms))
+    return [key for key in keys if key.algorithms]
 
 
 def algorithms_of(key: PublicKeyTypes) -> tuple[str, ...]:

@@ -87,9 +87,9 @@ class GuessLimits:
             self._of_user.spend(user, now)
 
     def succeeded(self, user: str, address: str) -> None:
-        known = user, network_of(address)
-        self._known[known] = None
-        self._known.move_to_end(known)
+        login = user, network_of(address)
+        self._known[login] = None
+        self._known.move_to_end(login)
         if len(self._known) > KEPT:
             self._known.popitem(last=False)
 

@@ -53,15 +53,15 @@ class Permissions:
             self._decided_by = rules
             if len(self._seen) >= DECISIONS_MAX:
                 self._seen.clear()
-            self._seen.update(known for known, allowed in self._decisions.items() if allowed & _DESCRIBE)
+            self._seen.update(cached_key for cached_key, allowed in self._decisions.items() if allowed & _DESCRIBE)
             self._decisions.clear()
         key = (caller.name, caller.groups, resource, name)
-        known = self._decisions.get(key)
-        if known is None:
+        decision = self._decisions.get(key)
+        if decision is None:
             if len(self._decisions) >= DECISIONS_MAX:
                 self._decisions.clear()
-            known = self._decisions[key] = self._decide(rules, caller, resource, name)
-        return known
+            decision = self._decisions[key] = self._decide(rules, caller, resource, name)
+        return decision
 
     def has_seen(self, caller: Caller, resource: Resource, name: str) -> bool:
         """Return whether `caller` already knows that the resource exists, because it was recently allowed to describe

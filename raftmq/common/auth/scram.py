@@ -115,10 +115,10 @@ class ClientExchange:
 
         Raises ScramError.
         """
-        found = _attributes(challenge, "rsi")
-        nonce = found["r"]
-        salt = _decoded(found["s"])
-        iterations = int(found["i"]) if found["i"].isdigit() else 0
+        attributes = _attributes(challenge, "rsi")
+        nonce = attributes["r"]
+        salt = _decoded(attributes["s"])
+        iterations = int(attributes["i"]) if attributes["i"].isdigit() else 0
         if not nonce.startswith(self._nonce) or len(nonce) == len(self._nonce):
             raise ScramError("the server's SCRAM nonce does not extend the nonce that the client sent")
         if not ITERATIONS_MIN <= iterations <= ITERATIONS_MAX:
@@ -126,10 +126,10 @@ class ClientExchange:
                 f"the server's iteration count must be {ITERATIONS_MIN} to {ITERATIONS_MAX}, not {iterations}"
             )
         last = b"c=biws,r=" + nonce
-        said = b",".join((self._bare, challenge, last))
+        auth_message = b",".join((self._bare, challenge, last))
         client_key, server_key = _keys(self._mechanism, _salted(self._mechanism, self._password, salt, iterations))
-        signature = _mac(self._mechanism, _hash(self._mechanism, client_key), said)
-        self._signature = _mac(self._mechanism, server_key, said)
+        signature = _mac(self._mechanism, _hash(self._mechanism, client_key), auth_message)
+        self._signature = _mac(self._mechanism, server_key, auth_message)
         return last + b",p=" + base64.b64encode(_xor(client_key, signature))
 
     def finish(self, signature: bytes) -> None:
@@ -154,11 +154,11 @@ class ServerExchange:
         self._mechanism = mechanism
         self._header = header[0]
         self._bare = first[header.end() :]
-        found = _attributes(self._bare, "nr")
-        self.user = unescaped_name(found["n"])
+        attributes = _attributes(self._bare, "nr")
+        self.user = unescaped_name(attributes["n"])
         if header[2] and unescaped_name(header[2]) != self.user:
             raise ScramError("signing in on behalf of another user is not supported")
-        self._nonce = self._clients_nonce = found["r"]
+        self._nonce = self._clients_nonce = attributes["r"]
         self._challenge = b""
         self._verifier: Verifier | None = None
 
@@ -180,19 +180,22 @@ class ServerExchange:
         """
         verifier = self._verifier
         assert verifier is not None, "the challenge comes first"
-        found = _attributes(proof, "crp")
+        attributes = _attributes(proof, "crp")
         # librdkafka before 2.6.1 repeats its own part at the start of the nonce. The server's part is still included.
-        if found["r"] not in (self._nonce, self._clients_nonce + self._nonce) or _decoded(found["c"]) != self._header:
+        if (
+            attributes["r"] not in (self._nonce, self._clients_nonce + self._nonce)
+            or _decoded(attributes["c"]) != self._header
+        ):
             raise ScramError("the client's SCRAM proof belongs to another login attempt")
         last = proof.rpartition(b",p=")[0]
-        said = b",".join((self._bare, self._challenge, last))
-        signature = _mac(self._mechanism, verifier.stored_key, said)
-        given = _decoded(found["p"])
+        auth_message = b",".join((self._bare, self._challenge, last))
+        signature = _mac(self._mechanism, verifier.stored_key, auth_message)
+        given = _decoded(attributes["p"])
         if len(given) != len(signature):
             return None
         if not hmac.compare_digest(_hash(self._mechanism, _xor(given, signature)), verifier.stored_key):
             return None
-        return b"v=" + base64.b64encode(_mac(self._mechanism, verifier.server_key, said))
+        return b"v=" + base64.b64encode(_mac(self._mechanism, verifier.server_key, auth_message))
 
 
 def _salted(mechanism: str, password: str, salt: bytes, iterations: int) -> bytes:
@@ -224,12 +227,12 @@ def _attributes(message: bytes, names: str) -> dict[str, bytes]:
     if len(message) > MESSAGE_BYTES_MAX:
         raise ScramError(f"a SCRAM message can have at most {MESSAGE_BYTES_MAX} bytes")
     parts = message.split(b",")
-    found: dict[str, bytes] = {}
+    attributes: dict[str, bytes] = {}
     for name, part in zip(names, [*parts, *[b""] * len(names)], strict=False):
         if not part.startswith(name.encode() + b"=") or len(part) < 3:
             raise ScramError(f"the SCRAM message lacks the attribute '{name}'")
-        found[name] = part[2:]
-    return found
+        attributes[name] = part[2:]
+    return attributes
 
 
 def _decoded(text: bytes) -> bytes:

@@ -37,10 +37,10 @@ def token_groups(issuer: str, grants: Iterable[tuple[str, Iterable[Rule]]]) -> d
     """Return an issuer's groups by name. `grants` pairs a name with rules, and all rules for one name add up."""
     merged: dict[str, dict[Key, Rule]] = {}
     for name, rules in grants:
-        known = merged.setdefault(name, {})
+        group_rules = merged.setdefault(name, {})
         for rule in rules:
             key = rule.resource, rule.name
-            known[key] = replace(rule, user=EVERYONE, allow=rule.allow | known.get(key, rule).allow)
+            group_rules[key] = replace(rule, user=EVERYONE, allow=rule.allow | group_rules.get(key, rule).allow)
     return {
         name: TokenGroup(stable_id(issuer, name), name, with_rules({}, rules.values())[EVERYONE])
         for name, rules in merged.items()

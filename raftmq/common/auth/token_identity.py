@@ -86,7 +86,7 @@ def _user_name(claims: Claims, issuer: Issuer, fallback_claim: str | None) -> st
         marker = SERVICE
     value = claims.get(claim)
     if value is None:
-        wanted = " or ".join(f"'{one}'" for one in (issuer.claim, fallback_claim) if one)
+        wanted = " or ".join(f"'{claim_name}'" for claim_name in (issuer.claim, fallback_claim) if claim_name)
         raise Unauthenticated(f"the token has no claim {wanted} for the user name: check its scopes")
     name = f"{issuer.prefix}{marker}{value}"
     if not isinstance(value, str) or not value or user_name_problem(name):

@@ -39,8 +39,8 @@ class CertificateWatch:
         from raftmq.common.tls.certificates import parse  # slow to import, and not needed in plain text
 
         with suppress(CertificateError):
-            found = parse(pem, user)
-            self.saw(user, found.names, found.not_before.timestamp(), found.not_after.timestamp())
+            certificate = parse(pem, user)
+            self.saw(user, certificate.names, certificate.not_before.timestamp(), certificate.not_after.timestamp())
 
     def clients(self) -> dict[str, int]:
         """Return the `REPORTED_MAX` users whose certificates expire first, with the time in Unix seconds.

@@ -49,14 +49,14 @@ def parse(pem: bytes, source: Path | str) -> Certificate:
 def parse_all(pem: bytes, source: Path | str) -> list[Certificate]:
     """Parse all certificates of a PEM text, which must have at least one. Raises CertificateError."""
     try:
-        return [_describe(found) for found in x509.load_pem_x509_certificates(pem)]
+        return [_describe(certificate) for certificate in x509.load_pem_x509_certificates(pem)]
     except (ValueError, x509.DuplicateExtension, x509.UnsupportedGeneralNameType, x509.InvalidVersion):
         raise CertificateError(f"{source} holds no certificate in PEM form ('-----BEGIN CERTIFICATE-----')") from None
 
 
 def check_pair(pems: Pems, certificate_file: Path | str, key_file: Path | str) -> Certificate:
     """Check that the key matches the certificate and that it is valid now, and return it. Raises CertificateError."""
-    own = parse(pems.certificate, certificate_file)
+    certificate = parse(pems.certificate, certificate_file)
     try:
         key = serialization.load_pem_private_key(pems.key, None)
     except TypeError:
@@ -67,9 +67,9 @@ def check_pair(pems: Pems, certificate_file: Path | str, key_file: Path | str) -
         raise CertificateError(f"{key_file} holds no private key in PEM form") from None
     if key.public_key() != x509.load_pem_x509_certificate(pems.certificate).public_key():
         raise CertificateError(f"the key in {key_file} does not match the certificate in {certificate_file}")
-    if problem := own.problem():
+    if problem := certificate.problem():
         raise CertificateError(f"the certificate in {certificate_file} cannot be used: {problem}")
-    return own
+    return certificate
 
 
 def is_signed_by(pem: bytes, authorities: bytes) -> bool:
@@ -82,27 +82,27 @@ def is_signed_by(pem: bytes, authorities: bytes) -> bool:
     return False
 
 
-def _describe(found: x509.Certificate) -> Certificate:
-    alternatives = _extension(found, x509.SubjectAlternativeName) or ()
-    constraints = _extension(found, x509.BasicConstraints)
-    uses = _extension(found, x509.ExtendedKeyUsage)  # None: it may be used for everything
+def _describe(certificate: x509.Certificate) -> Certificate:
+    alternatives = _extension(certificate, x509.SubjectAlternativeName) or ()
+    constraints = _extension(certificate, x509.BasicConstraints)
+    uses = _extension(certificate, x509.ExtendedKeyUsage)  # None: it may be used for everything
     return Certificate(
-        subject=_common_name(found.subject),
+        subject=_common_name(certificate.subject),
         names=tuple(str(name.value) for name in alternatives if isinstance(name, x509.DNSName | x509.IPAddress)),
-        issuer=_common_name(found.issuer),
-        not_before=found.not_valid_before_utc,
-        not_after=found.not_valid_after_utc,
+        issuer=_common_name(certificate.issuer),
+        not_before=certificate.not_valid_before_utc,
+        not_after=certificate.not_valid_after_utc,
         is_ca=constraints is not None and constraints.ca,
         can_serve=uses is None or ExtendedKeyUsageOID.SERVER_AUTH in uses,
         can_dial=uses is None or ExtendedKeyUsageOID.CLIENT_AUTH in uses,
     )
 
 
-def subject_names(found: x509.Certificate) -> tuple[str | None, list[tuple[str, str]]]:
+def subject_names(certificate: x509.Certificate) -> tuple[str | None, list[tuple[str, str]]]:
     """Return the common name, if there is one, and the alternative names as pairs of kind and name."""
     kinds = {x509.DNSName: "dns", x509.UniformResourceIdentifier: "uri", x509.RFC822Name: "email"}
-    alternatives = _extension(found, x509.SubjectAlternativeName) or ()
-    common_names = found.subject.get_attributes_for_oid(NameOID.COMMON_NAME)
+    alternatives = _extension(certificate, x509.SubjectAlternativeName) or ()
+    common_names = certificate.subject.get_attributes_for_oid(NameOID.COMMON_NAME)
     return (
         str(common_names[0].value) if common_names else None,
         [(kinds[type(name)], name.value) for name in alternatives if type(name) in kinds],
@@ -118,12 +118,12 @@ def pem_subject_names(pem: bytes) -> tuple[str | None, list[tuple[str, str]]]:
 
 
 def _common_name(name: x509.Name) -> str:
-    found = name.get_attributes_for_oid(NameOID.COMMON_NAME)
-    return str(found[0].value) if found else ""
+    attributes = name.get_attributes_for_oid(NameOID.COMMON_NAME)
+    return str(attributes[0].value) if attributes else ""
 
 
-def _extension(found: x509.Certificate, kind: type[ExtensionT]) -> ExtensionT | None:
+def _extension(certificate: x509.Certificate, kind: type[ExtensionT]) -> ExtensionT | None:
     try:
-        return found.extensions.get_extension_for_class(kind).value
+        return certificate.extensions.get_extension_for_class(kind).value
     except x509.ExtensionNotFound:
         return None

@@ -36,13 +36,13 @@ def _check(pems: Pems, files: NodeFiles) -> tuple[Certificate, _BetweenNodes]:
     from raftmq.common.tls.certificates import check_pair, parse_all  # slow to import, and not needed in plain text
 
     parse_all(pems.roots, files.roots)
-    own = check_pair(pems, files.certificate, files.key)
-    if not (own.can_serve and own.can_dial):
+    certificate = check_pair(pems, files.certificate, files.key)
+    if not (certificate.can_serve and certificate.can_dial):
         raise CertificateError(
             f"the certificate in {files.certificate} must be valid for both servers and clients: it needs the "
             "extended key usages serverAuth and clientAuth"
         )
-    return own, _between_nodes(pems, files)
+    return certificate, _between_nodes(pems, files)
 
 
 @frozen
@@ -79,8 +79,8 @@ def _between_nodes(pems: Pems, files: NodeFiles) -> _BetweenNodes:
 def read_files(files: NodeFiles) -> tuple[Pems, Certificate]:
     """Read a node's PEM files, and return them with its certificate. Raises CertificateError if they are unusable."""
     pems = read_pems(files)
-    own, _ = _check(pems, files)
-    return pems, own
+    certificate, _ = _check(pems, files)
+    return pems, certificate
 
 
 class PlainText:
@@ -189,8 +189,8 @@ class NodeTls(ServerTls):
 
     def nodes_of(self, names: Names) -> frozenset[int]:
         """Return the node ids that a certificate names, normally one. A plain-text connection has none."""
-        found = map(self._any_node.fullmatch, names or ())
-        return frozenset(-int(name[1]) for name in found if name is not None and name[1])
+        matches = map(self._any_node.fullmatch, names or ())
+        return frozenset(-int(name[1]) for name in matches if name is not None and name[1])
 
     # -- dialling ----------------------------------------------------------------------------------------------------
 

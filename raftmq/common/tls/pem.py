@@ -42,7 +42,7 @@ def read(path: Path) -> bytes:
 
 def blocks(data: bytes) -> list[tuple[str, bytes]]:
     """Return the (label, text) of each PEM block, in order."""
-    return [(found[1].decode(), found[0].rstrip(b"\n") + b"\n") for found in _BLOCK.finditer(data)]
+    return [(match[1].decode(), match[0].rstrip(b"\n") + b"\n") for match in _BLOCK.finditer(data)]
 
 
 def certificates_in(data: bytes) -> list[bytes]:
@@ -53,9 +53,9 @@ def keys_in(data: bytes) -> list[bytes]:
     return [pem for label, pem in blocks(data) if label.endswith("PRIVATE KEY")]
 
 
-def chain_of(own: bytes, others: Sequence[bytes]) -> bytes:
-    """Return the certificate `own`, followed by the intermediate certificates among `others` that lead to its root."""
-    chain, (issuer, _) = [own], _issuer_and_subject(own)
+def chain_of(leaf: bytes, others: Sequence[bytes]) -> bytes:
+    """Return the certificate `leaf`, followed by the intermediate certificates among `others` that lead to its root."""
+    chain, (issuer, _) = [leaf], _issuer_and_subject(leaf)
     intermediates = {names[1]: (names[0], pem) for pem in others if len(set(names := _issuer_and_subject(pem))) == 2}
     while issuer in intermediates:
         issuer, pem = intermediates.pop(issuer)
