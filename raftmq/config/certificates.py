@@ -66,13 +66,13 @@ class CertificateDirectory:
         A client that was locked out by dropping its CA is not among them. Raises CertificateError.
         """
         trusted = read(self.tls.ca)
-        found = []
+        certificates = []
         of_nodes = [self.tls.files(node.id).certificate for node in self.config.nodes]
         for file in dict.fromkeys([*of_nodes, *sorted(self.tls.ca.parent.glob("*.pem")), *self.indexed()]):
             certificate = _certificate_in(file)
             if certificate and certificate.issuer == authority.name and is_signed_by(read(file), trusted):
-                found.append(Issued(file, certificate))
-        return found
+                certificates.append(Issued(file, certificate))
+        return certificates
 
     def issue_missing(self, authority: Authority, days: int) -> list[Path]:
         """Write the certificates of the nodes and the administrator that do not exist yet, and return their files."""
@@ -147,8 +147,8 @@ class Issued(NamedTuple):
 
 def _certificate_in(file: Path) -> Certificate | None:
     """Return the first certificate of a file, unless it is a CA's. Raises CertificateError if it cannot be read."""
-    found = certificates_in(read(file)) if file.is_file() else []
-    certificate = parse(found[0], file) if found else None
+    pems = certificates_in(read(file)) if file.is_file() else []
+    certificate = parse(pems[0], file) if pems else None
     return None if certificate is None or certificate.is_ca else certificate
 
 
@@ -221,8 +221,8 @@ def write(file: Path, text: bytes, *, secret: bool = False) -> None:
 
 
 def _owner(descriptor: int) -> tuple[int, int]:
-    found = os.fstat(descriptor)
-    return found.st_uid, found.st_gid
+    status = os.fstat(descriptor)
+    return status.st_uid, status.st_gid
 
 
 def _give(descriptor: int, file: Path, before: os.stat_result) -> None:

@@ -46,8 +46,8 @@ def section_at(root: type[BaseModel], location: Sequence[int | str]) -> Any:
     return kind
 
 
-def suggestion(word: str, known: Iterable[str]) -> str:
+def suggestion(word: str, candidates: Iterable[str]) -> str:
     """Return a hint for an error message: the most similar known word, or a list of all of them if none is similar."""
-    words = list(known)
+    words = list(candidates)
     close = get_close_matches(word, words, n=1)
     return f"did you mean '{close[0]}'?" if close else f"there are: {', '.join(words)}"

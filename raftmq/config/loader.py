@@ -83,9 +83,9 @@ def parse_yaml(text: str) -> object:
         return yaml.load(text, Loader=_StrictLoader)  # noqa: S506
     except yaml.MarkedYAMLError as error:
         for number, line in enumerate(text.split("\n"), 1):
-            if found := _NO_BREAK_SPACE.match(line):
+            if match := _NO_BREAK_SPACE.match(line):
                 problem = "this is a no-break space (U+00A0): replace it with an ordinary space"
-                raise ValueError(f"line {number}, column {found.end()}: {problem}") from error
+                raise ValueError(f"line {number}, column {match.end()}: {problem}") from error
         mark = error.problem_mark or error.context_mark
         where = f"line {mark.line + 1}, column {mark.column + 1}: " if mark else ""
         raise ValueError(f"{where}{error.problem or error.context}") from error

@@ -122,9 +122,16 @@ class NodeEntry(Model):
     def additional_process(self, node_id: int, port_step: int) -> NodeEntry:
         """Return the settings of one of the broker processes that this host runs besides its main process."""
         offset = self.process_ids.index(node_id) * port_step
-        listeners = self.listeners and {name: one.with_port_offset(offset) for name, one in self.listeners.items()}
-        own = {"id": node_id, "data": self.data / directory_name(node_id), "listeners": listeners, "processes": None}
-        return self.with_port_offset(offset).model_copy(update=own)
+        listeners = self.listeners and {
+            name: listener.with_port_offset(offset) for name, listener in self.listeners.items()
+        }
+        overrides = {
+            "id": node_id,
+            "data": self.data / directory_name(node_id),
+            "listeners": listeners,
+            "processes": None,
+        }
+        return self.with_port_offset(offset).model_copy(update=overrides)
 
     @property
     def named_listeners(self) -> dict[str, ListenerEntry]:
@@ -453,11 +460,11 @@ class ClusterConfig(Model):
 
     def node(self, node_id: int) -> NodeConfig:
         """Return the configuration of a node or an additional process. Raises ConfigError if the file has neither."""
-        found = self.find(node_id)
-        if found is None:
-            known = ", ".join(map(str, self.process_ids))
-            raise ConfigError("the configuration", [f"nodes: there is no node {node_id}; there are {known}"])
-        return found
+        node_config = self.find(node_id)
+        if node_config is None:
+            node_ids = ", ".join(map(str, self.process_ids))
+            raise ConfigError("the configuration", [f"nodes: there is no node {node_id}; there are {node_ids}"])
+        return node_config
 
     def find(self, node_id: int) -> NodeConfig | None:
         """Return the configuration of a node or an additional process, or None if the file has neither."""
@@ -595,10 +602,15 @@ class NodeConfig:
         `key` is one of `ADVERTISED_PORTS`.
         """
         node = self.cluster.find(node_id)
-        if node is None or (found := node.entry.named_listeners.get(listener)) is None or key not in found.ports:
+        if (
+            node is None
+            or (listener_entry := node.entry.named_listeners.get(listener)) is None
+            or key not in listener_entry.ports
+        ):
             return None
         return Address(
-            found.advertised_host or node.entry.host, getattr(found, f"advertised_{key}") or found.ports[key]
+            listener_entry.advertised_host or node.entry.host,
+            getattr(listener_entry, f"advertised_{key}") or listener_entry.ports[key],
         )
 
     @property
@@ -700,7 +712,9 @@ def _unreachable(config: ClusterConfig) -> Iterator[str]:
             if target not in ids or target == node.id:
                 yield f"nodes[{position}].peer_overrides.{target}: there is no other node {target}"
         binds = {"bind" if node.bind else "host": node.bind_host}
-        binds |= {f"listeners.{name}.bind": one.bind for name, one in node.named_listeners.items() if one.bind}
+        binds |= {
+            f"listeners.{name}.bind": listener.bind for name, listener in node.named_listeners.items() if listener.bind
+        }
         for key, host in binds.items():
             if not config.is_closed and not config.insecure and not is_loopback(host):
                 yield (

@@ -55,15 +55,21 @@ def read_overrides(
         if name.startswith(OVERRIDE_PREFIX)
     ]
     problems = [f"--set {option}: write KEY=VALUE" for option in options if "=" not in option]
-    given += [(f"--set {key}", key, text) for key, equals, text in (one.partition("=") for one in options) if equals]
+    given += [
+        (f"--set {key}", key, text) for key, equals, text in (option.partition("=") for option in options) if equals
+    ]
     overrides = []
     for source, name, text in given:
         words = _words(name)
-        known = {tuple(_words(".".join(map(str, key)))): (key, kind) for key, kind in _keys(ClusterConfig, words)}
-        if (found := known.get(tuple(words))) is None:
-            problems.append(f"{source}: unknown key{_suggest(source, words, (key for key, _ in known.values()))}")
+        keys_by_words = {
+            tuple(_words(".".join(map(str, key)))): (key, kind) for key, kind in _keys(ClusterConfig, words)
+        }
+        if (key_and_kind := keys_by_words.get(tuple(words))) is None:
+            problems.append(
+                f"{source}: unknown key{_suggest(source, words, (key for key, _ in keys_by_words.values()))}"
+            )
             continue
-        key, kind = found
+        key, kind = key_and_kind
         try:
             overrides.append(Override(source, key, text if is_text(kind) else parse_yaml(text)))
         except ValueError as error:
@@ -128,7 +134,11 @@ def apply_overrides(document: Mapping[str, Any], overrides: Sequence[Override], 
     if not of_nodes or not isinstance(nodes, list) or not all(isinstance(node, dict) for node in nodes):
         return result  # Validation reports a malformed list.
     ids = [node.get("id") for node in nodes]
-    unknown = {one.node_id: one for one in of_nodes if one.node_id is not None and one.node_id not in ids}
+    unknown = {
+        override.node_id: override
+        for override in of_nodes
+        if override.node_id is not None and override.node_id not in ids
+    }
     if unknown and not adds_nodes:
         problems = [f"{override.source}: there is no node {node_id}" for node_id, override in unknown.items()]
         raise ConfigError("the configuration", problems)
@@ -169,7 +179,14 @@ def source_of(location: Sequence[int | str], document: Mapping[str, Any], overri
         node = nodes[int(location[1])]
         node_id = node.get("id") if isinstance(node, dict) else None
         keys = [(NODES, *location[2:]), (NODES, node_id or 0, *location[2:])]
-    return next((one.source for one in reversed(overrides) if any(key[: len(one.key)] == one.key for key in keys)), "")
+    return next(
+        (
+            override.source
+            for override in reversed(overrides)
+            if any(key[: len(override.key)] == override.key for key in keys)
+        ),
+        "",
+    )
 
 
 def variables_without_prefix(environment: Mapping[str, str]) -> Iterator[tuple[str, str]]:

@@ -46,8 +46,8 @@ def check(file: Path) -> tuple[ClusterConfig | None, list[Finding]]:
             raise
         return None, [_of_problem(problem, text) for problem in error.problems]
     root = compose(text)
-    found = [_finding(Severity.WARNING, warning, root) for warning in pitfalls(config)]
-    return config, sorted(found, key=lambda finding: finding.line or 0)
+    findings = [_finding(Severity.WARNING, warning, root) for warning in pitfalls(config)]
+    return config, sorted(findings, key=lambda finding: finding.line or 0)
 
 
 def _of_problem(problem: str, text: str) -> Finding:
@@ -82,10 +82,10 @@ def line_of(root: yaml.Node | None, key: str) -> int | None:
     node = root
     line = None
     for step in _steps(key):
-        found = _child(node, step)
-        if found is None:
+        child = _child(node, step)
+        if child is None:
             break
-        node, mark = found
+        node, mark = child
         line = mark.line + 1
     return line
 
