@@ -35,7 +35,7 @@ def assignments_of(members: ClassicMembers) -> Mapping[str, Assignment]:
 
 def parse_assignment(data: bytes) -> Assignment:
     """Parse a ConsumerProtocolAssignment of any version. One that is malformed counts as empty."""
-    found: dict[str, tuple[int, ...]] = {}
+    assignment: dict[str, tuple[int, ...]] = {}
     try:
         _, topics = _HEAD.unpack_from(data)
         at = _HEAD.size
@@ -46,8 +46,8 @@ def parse_assignment(data: bytes) -> Assignment:
             if size < 0 or count < 0:
                 return {}
             name, at = data[at : at + size].decode(), at + size + _COUNT.size
-            found[name] = tuple(sorted(set(struct.unpack_from(f">{count}I", data, at))))
+            assignment[name] = tuple(sorted(set(struct.unpack_from(f">{count}I", data, at))))
             at += count * _COUNT.size
     except (struct.error, UnicodeDecodeError):
         return {}
-    return found
+    return assignment

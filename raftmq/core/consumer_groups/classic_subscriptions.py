@@ -21,12 +21,12 @@ def subscribes(members: ClassicMembers, topic: str) -> bool:
     return topics is None or topic.encode() in topics
 
 
-def have_same_topics(one: bytes, other: bytes) -> bool:
+def have_same_topics(first: bytes, other: bytes) -> bool:
     """Return whether two subscriptions list the same topics. If they cannot be parsed, their bytes are compared."""
     try:
-        return _topics(one) == _topics(other)
+        return _topics(first) == _topics(other)
     except (struct.error, ValueError):
-        return one == other
+        return first == other
 
 
 @lru_cache(1_000)
@@ -34,7 +34,7 @@ def _read(members: ClassicMembers) -> frozenset[bytes] | None:
     """Return the topics that `members` subscribe to, or None if a subscription cannot be parsed."""
     try:
         group = groups_pb2.ClassicGroup.FromString(members.content)
-        metadata = {known.metadata for member in group.members for known in member.subscriptions}
+        metadata = {subscription.metadata for member in group.members for subscription in member.subscriptions}
         return frozenset().union(*map(_topics, metadata))
     except (DecodeError, struct.error, ValueError):
         return None
@@ -43,7 +43,7 @@ def _read(members: ClassicMembers) -> frozenset[bytes] | None:
 def _topics(metadata: bytes) -> set[bytes]:
     """Parse the topic names of one subscription. Raises struct.error or ValueError."""
     _, count = _HEAD.unpack_from(metadata)
-    found = set()
+    topics = set()
     at = _HEAD.size
     for _ in range(count):
         (size,) = _SIZE.unpack_from(metadata, at)
@@ -51,5 +51,5 @@ def _topics(metadata: bytes) -> set[bytes]:
         at = at + _SIZE.size + size
         if size < 0 or at > len(metadata):
             raise ValueError("a topic name in the subscription is truncated")
-        found.add(metadata[begin:at])
-    return found
+        topics.add(metadata[begin:at])
+    return topics

@@ -125,9 +125,9 @@ class ConsumerGroup:
 
     def member(self, member_id: str, instance_id: str = "") -> Member:
         """Return a member. Raises UnknownMember, or FencedMember if another member has taken over `instance_id`."""
-        found = self.members.get(member_id)
-        if found is not None:
-            return found
+        existing_member = self.members.get(member_id)
+        if existing_member is not None:
+            return existing_member
         if instance_id and any(member.instance_id == instance_id for member in self.members.values()):
             raise FencedMember(
                 f"another member of consumer group {self.name} has taken over this static instance id",
@@ -140,11 +140,13 @@ class ConsumerGroup:
 
     def _view(self, member_id: str) -> tuple[tuple[TopicPartition, ...], tuple[TopicPartition, ...]]:
         if not self._views:
-            mine: dict[str, tuple[list[TopicPartition], list[TopicPartition]]] = {}
+            partitions_by_member: dict[str, tuple[list[TopicPartition], list[TopicPartition]]] = {}
             for key, owner in sorted(self.owners.items()):
-                keeps, gives_up = mine.setdefault(owner.member_id, ([], []))
+                keeps, gives_up = partitions_by_member.setdefault(owner.member_id, ([], []))
                 (keeps if self.target.get(key) == owner.member_id else gives_up).append(key)
-            self._views = {member: (tuple(keeps), tuple(gives_up)) for member, (keeps, gives_up) in mine.items()}
+            self._views = {
+                member: (tuple(keeps), tuple(gives_up)) for member, (keeps, gives_up) in partitions_by_member.items()
+            }
             self._shares = Counter(self.target.values())
         return self._views.get(member_id, ((), ()))
 
@@ -162,24 +164,24 @@ class ConsumerGroup:
                 f"consumer group {self.name} has members that use Kafka's protocol, so gRPC members cannot join it",
                 field="group",
             )
-        known = self.members.get(member.member_id)
-        holder = known or self._holder_of(member.instance_id)
+        existing_member = self.members.get(member.member_id)
+        holder = existing_member or self._holder_of(member.instance_id)
         if holder is None and len(self.members) >= MEMBERS_MAX:
             raise PreconditionFailed(
                 f"consumer group {self.name} has reached the limit of {MEMBERS_MAX} members", field="group"
             )
-        joined = self.epoch + 1 if known is None else known.joined_epoch
+        joined = self.epoch + 1 if existing_member is None else existing_member.joined_epoch
         member = replace(member, topics=tuple(sorted(set(member.topics))), joined_epoch=joined)
         chosen = assignor or self.assignor
         before = dict(self.facts)
         self._store_topic_metadata(facts)
-        if known == member and chosen is self.assignor and self.facts == before:
+        if existing_member == member and chosen is self.assignor and self.facts == before:
             return
         self.resting_since = 0
         if member.vote and self.assignor is not Assignor.STICKY and not self._votes():
             # The present members may have chosen it before there were votes.
-            self.members = {name: replace(one, vote=self.assignor) for name, one in self.members.items()}
-        if holder is not None and known is None:
+            self.members = {name: replace(other, vote=self.assignor) for name, other in self.members.items()}
+        if holder is not None and existing_member is None:
             self._replace_member(holder.member_id, member.member_id)
         self.members[member.member_id] = member
         self.assignor = chosen
@@ -188,7 +190,7 @@ class ConsumerGroup:
 
     def _votes(self) -> Counter[int]:
         """Count the members that ask for each assignor, beginning with the newest member."""
-        voters = sorted((one.joined_epoch, name, one.vote) for name, one in self.members.items() if one.vote)
+        voters = sorted((other.joined_epoch, name, other.vote) for name, other in self.members.items() if other.vote)
         return Counter(vote for _, _, vote in reversed(voters))
 
     def _elect(self, gone: Member | None) -> None:
@@ -225,10 +227,10 @@ class ConsumerGroup:
         have got them back in between.
         """
         self.member(member_id)
-        mine = set(self.revoking(member_id))
+        revoking = set(self.revoking(member_id))
         for key in partitions:
-            if key in mine and self.owners[key].revoked <= epoch:
-                mine.discard(key)
+            if key in revoking and self.owners[key].revoked <= epoch:
+                revoking.discard(key)
                 del self.owners[key]
         self._settle()
 
@@ -260,8 +262,8 @@ class ConsumerGroup:
         added = [
             key
             for name, topic in self.facts.items()
-            if (known := before.get(name)) is not None and known.topic_id == topic.topic_id
-            for key in topic.every()[known.partitions :]
+            if (previous := before.get(name)) is not None and previous.topic_id == topic.topic_id
+            for key in topic.every()[previous.partitions :]
             if key not in self.offsets
         ]
         for key in added:
@@ -275,7 +277,7 @@ class ConsumerGroup:
         `members` differs between replicas.
         """
         held = (member for member in self.members.values() if member.instance_id == instance_id)
-        return min(held, key=lambda one: one.member_id, default=None) if instance_id else None
+        return min(held, key=lambda member: member.member_id, default=None) if instance_id else None
 
     def _replace_member(self, old: str, new: str) -> None:
         """Replace the member `old` with `new`, which takes over its partitions."""
@@ -343,8 +345,8 @@ class ConsumerGroup:
             error = self._rejection(member_id, epoch, key)
             if error is None:
                 committed = self.offsets.get(key)
-                known = self.pending.of(producer_id).get(key) or (None if committed is None else committed.position)
-                error = self._overwrite_error(key, known, position, rewind=rewind)
+                current = self.pending.of(producer_id).get(key) or (None if committed is None else committed.position)
+                error = self._overwrite_error(key, current, position, rewind=rewind)
             if error is None and producer_id:
                 self.pending.put(producer_id, key, position)
             elif error is None:
@@ -423,21 +425,21 @@ class ConsumerGroup:
         return None
 
     def _overwrite_error(
-        self, key: TopicPartition, known: Position | None, position: Position, *, rewind: bool
+        self, key: TopicPartition, current: Position | None, position: Position, *, rewind: bool
     ) -> RaftmqError | None:
-        """Return the error that prevents replacing the committed offset `known` with `position`, or None."""
-        if known is None:
+        """Return the error that prevents replacing the committed offset `current` with `position`, or None."""
+        if current is None:
             may_be_full = len(self.offsets) + len(self.pending) >= OFFSETS_MAX  # some may be in both
             if may_be_full and key not in self.pending and len(self._keys()) >= OFFSETS_MAX:
                 return PreconditionFailed(
                     f"consumer group {self.name} has reached the limit of {OFFSETS_MAX} committed offsets"
                 )
             return None
-        if position.offset < known.offset and not rewind:
+        if position.offset < current.offset and not rewind:
             return PreconditionFailed(
-                f"offset {known.offset} is already committed: reset the offsets to move to an earlier one",
+                f"offset {current.offset} is already committed: reset the offsets to move to an earlier one",
                 field="offset",
-                metadata={"committed_offset": str(known.offset)},
+                metadata={"committed_offset": str(current.offset)},
             )
         return None
 

@@ -49,19 +49,21 @@ def consumers_of(
 
     `names` maps topic ids to names. Without it, no group counts as having left a topic.
     """
-    found: dict[TopicPartition, Consumers] = {}
+    consumers: dict[TopicPartition, Consumers] = {}
     for group in sorted(groups, key=lambda group: group.name):
         left = {at for at in topic_ids if at in names and group.size and not group.reads(at, names[at])}
         for key, offset in _lowest_offsets(group):
             if key.topic_id in topic_ids:
-                its = Consumers(offset, slowest=LEFT) if key.topic_id in left else Consumers(offset, False, group.name)
-                found[key] = joined(found.get(key, NOBODY), its)
+                group_consumers = (
+                    Consumers(offset, slowest=LEFT) if key.topic_id in left else Consumers(offset, False, group.name)
+                )
+                consumers[key] = joined(consumers.get(key, NOBODY), group_consumers)
         for topic in group.facts.values():
             if topic.topic_id in topic_ids:
                 for key in topic.every():
                     if key not in group.offsets and key not in group.pending:
-                        found[key] = joined(found.get(key, NOBODY), Consumers(is_awaited=True))
-    return found
+                        consumers[key] = joined(consumers.get(key, NOBODY), Consumers(is_awaited=True))
+    return consumers
 
 
 def _lowest_offsets(group: ConsumerGroup) -> Iterator[tuple[TopicPartition, Offset]]:
@@ -73,10 +75,10 @@ def _lowest_offsets(group: ConsumerGroup) -> Iterator[tuple[TopicPartition, Offs
     yield from ((key, Offset(pending.lowest(key))) for key in pending if key not in group.offsets)
 
 
-def joined(one: Consumers, other: Consumers) -> Consumers:
+def joined(first: Consumers, other: Consumers) -> Consumers:
     """Merge two summaries of consumer group progress in one partition, from two groups or two coordinators."""
-    lowest = min((each.lowest for each in (one, other) if each.lowest is not None), default=None)
-    behind = [each for each in (one, other) if each.behind is not None]
-    last = min(behind, key=lambda each: each.behind or 0, default=NOBODY)
+    lowest = min((consumers.lowest for consumers in (first, other) if consumers.lowest is not None), default=None)
+    behind = [consumers for consumers in (first, other) if consumers.behind is not None]
+    last = min(behind, key=lambda consumers: consumers.behind or 0, default=NOBODY)
     slowest = None if last.behind == lowest else last.behind
-    return Consumers(lowest, one.is_awaited or other.is_awaited, last.lowest_group, slowest)
+    return Consumers(lowest, first.is_awaited or other.is_awaited, last.lowest_group, slowest)

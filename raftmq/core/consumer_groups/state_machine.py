@@ -74,14 +74,16 @@ class GroupsMachine(StateMachine):
         self._restore_producers(producers)
 
     def _restore_producers(self, stored: Iterable[tuple[bytes, bytes]]) -> None:
-        found: list[tuple[int, tuple[str, ProducerId], ProducerEpoch]] = []
+        restored: list[tuple[int, tuple[str, ProducerId], ProducerEpoch]] = []
         for key, value in stored:
             name, producer_id = state_codec.decode_producer_key(key)
             producer, offsets = state_codec.decode_producer(value)
-            found.append((producer.log_tick, (name, producer_id), producer))
+            restored.append((producer.log_tick, (name, producer_id), producer))
             for partition, position in offsets:
                 self.groups[name].pending.put(producer_id, partition, position)
-        self.producers = {known: producer for _, known, producer in sorted(found, key=lambda one: one[:2])}
+        self.producers = {
+            producer_key: producer for _, producer_key, producer in sorted(restored, key=lambda item: item[:2])
+        }
         for group in self.groups.values():
             group.pending.changed.clear()
 
@@ -105,8 +107,8 @@ class GroupsMachine(StateMachine):
             offsets.append((StateKind.COMMITTED_OFFSET, state_codec.offset_key(name, partition), value))
         taken += sorted(offsets, key=lambda row: row[1])
         producers: list[StateRow] = [
-            (StateKind.PENDING_OFFSETS, state_codec.producer_key(*known), self._encode_producer(known))
-            for known in self._dirty_producers
+            (StateKind.PENDING_OFFSETS, state_codec.producer_key(*producer_key), self._encode_producer(producer_key))
+            for producer_key in self._dirty_producers
         ]
         taken += sorted(producers, key=lambda row: row[1])
         self._dirty.clear()
@@ -114,15 +116,15 @@ class GroupsMachine(StateMachine):
         self._dirty_producers.clear()
         return taken
 
-    def _encode_producer(self, known: tuple[str, ProducerId]) -> bytes | None:
+    def _encode_producer(self, producer_key: tuple[str, ProducerId]) -> bytes | None:
         """Encode a transactional producer's state in one consumer group for storage, or return None if that state is
         gone.
         """
-        producer = self.producers.get(known)
-        group = self.groups.get(known[0])
+        producer = self.producers.get(producer_key)
+        group = self.groups.get(producer_key[0])
         if producer is None:
             return None
-        return state_codec.encode_producer(producer, {} if group is None else group.pending.of(known[1]))
+        return state_codec.encode_producer(producer, {} if group is None else group.pending.of(producer_key[1]))
 
     def all_rows(self) -> list[tuple[StateKind, bytes, bytes]]:
         """Return the whole state as key-value pairs for storage, sorted by (kind, key). ``restore`` rebuilds exactly
@@ -135,7 +137,8 @@ class GroupsMachine(StateMachine):
             for partition, committed in group.offsets.items()
         ]
         producers = [
-            (state_codec.producer_key(*known), self._encode_producer(known) or b"") for known in self.producers
+            (state_codec.producer_key(*producer_key), self._encode_producer(producer_key) or b"")
+            for producer_key in self.producers
         ]
         return [
             self._applied_row(),
@@ -214,9 +217,9 @@ class GroupsMachine(StateMachine):
         """
         if not isinstance(change, commands.Commit) or not change.producer_id:
             return
-        known = self.producers.get((name, change.producer_id))
-        if known is not None:
-            known.expect_turn(change.producer_epoch, is_open=self._is_open(name, change.producer_id))
+        producer = self.producers.get((name, change.producer_id))
+        if producer is not None:
+            producer.expect_turn(change.producer_epoch, is_open=self._is_open(name, change.producer_id))
 
     def _is_open(self, name: str, producer_id: ProducerId) -> bool:
         group = self.groups.get(name)
@@ -226,8 +229,8 @@ class GroupsMachine(StateMachine):
         """Update a transactional producer's epoch and time of last activity in the consumer group `name`. If the entry
         commits or aborts a transaction, `number` is the sequence number of that transaction marker.
         """
-        known = self.producers.pop((name, producer_id), None)
-        last_end = known.last_end if known is not None and known.epoch == epoch else 0
+        producer = self.producers.pop((name, producer_id), None)
+        last_end = producer.last_end if producer is not None and producer.epoch == epoch else 0
         self.producers[name, producer_id] = ProducerEpoch(epoch, entry.log_tick, number or last_end)
         self._dirty_producers.add((name, producer_id))
 
@@ -238,9 +241,9 @@ class GroupsMachine(StateMachine):
         """
         producer_id = end.producer_id
         group = self.groups.get(name)
-        known = self.producers.get((name, producer_id))
+        producer = self.producers.get((name, producer_id))
         is_open = self._is_open(name, producer_id)
-        if known and known.knows_end(
+        if producer and producer.knows_end(
             end.producer_epoch, is_new_epoch=end.is_new_epoch, number=end.number, is_open=is_open
         ):
             return
@@ -253,21 +256,21 @@ class GroupsMachine(StateMachine):
     def _forget_producers(self, log_tick: int) -> None:
         """Forget expired producers that have no open transaction."""
         gone: list[tuple[str, ProducerId]] = []
-        for known, producer in self.producers.items():
+        for producer_key, producer in self.producers.items():
             if log_tick - producer.log_tick < EXPIRY_MS:
                 break
-            if not self._is_open(*known):
-                gone.append(known)
-        for known in gone:
-            del self.producers[known]
-            self._dirty_producers.add(known)
+            if not self._is_open(*producer_key):
+                gone.append(producer_key)
+        for producer_key in gone:
+            del self.producers[producer_key]
+            self._dirty_producers.add(producer_key)
 
     # -- groups ----------------------------------------------------------------------------------------------------
 
     def _group(self, name: str, change: Change) -> ConsumerGroup:
-        known = self.groups.get(name)
-        if known is not None:
-            return known
+        group = self.groups.get(name)
+        if group is not None:
+            return group
         match change:
             case commands.Join() | commands.SetOffsets() | commands.SetClassic() | commands.Commit(member_id=""):
                 if len(self.groups) >= GROUPS_MAX:

@@ -17,10 +17,10 @@ class TopicPartition(NamedTuple):
 
 
 def numbers_by_topic(keys: Iterable[TopicPartition]) -> dict[int, list[int]]:
-    found: dict[int, list[int]] = {}
+    numbers: dict[int, list[int]] = {}
     for topic_id, partition in keys:
-        found.setdefault(topic_id, []).append(partition)
-    return found
+        numbers.setdefault(topic_id, []).append(partition)
+    return numbers
 
 
 class Assignor(IntEnum):

@@ -184,5 +184,5 @@ class _HeaderIndex:
 
 
 def _has(headers: Headers, binding: Binding) -> bool:
-    found = (name in headers and (not value or value in headers[name]) for name, value in binding.headers)
-    return any(found) if binding.any else all(found)
+    matches = (name in headers and (not value or value in headers[name]) for name, value in binding.headers)
+    return any(matches) if binding.any else all(matches)

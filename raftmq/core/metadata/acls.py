@@ -56,8 +56,8 @@ def add_rules(image: MetadataImage, added: Iterable[Rule], *, has_token_users: b
     added = list(added)
     changes = _changes(image.rules, added, operator.or_)
     for position, rule in enumerate(added):
-        known = _known(image.rules, rule)
-        if rule.allow & ~known.allow or rule.deny & ~known.deny:
+        existing_rule = _known(image.rules, rule)
+        if rule.allow & ~existing_rule.allow or rule.deny & ~existing_rule.deny:
             check_can_match(rule, f"rules[{position}]", has_token_users=has_token_users)
     count = sum(len(its_rules.by_name) for its_rules in image.rules.values())
     new = sum(_known(image.rules, rule) == Rule(*rule.key) for event in changes for rule in event.rules)
@@ -80,8 +80,10 @@ def _changes(rules: Rules, given: Iterable[Rule], combine: Callable[[int, int], 
     wanted: dict[tuple[str, Resource, str], Rule] = {}
     for position, rule in enumerate(given):
         check_rule(rule, f"rules[{position}]")
-        known = wanted.get(rule.key) or _known(rules, rule)
-        wanted[rule.key] = replace(rule, allow=combine(known.allow, rule.allow), deny=combine(known.deny, rule.deny))
+        existing_rule = wanted.get(rule.key) or _known(rules, rule)
+        wanted[rule.key] = replace(
+            rule, allow=combine(existing_rule.allow, rule.allow), deny=combine(existing_rule.deny, rule.deny)
+        )
     changed = tuple(rule for rule in wanted.values() if rule != _known(rules, rule))
     return [RulesSet(changed)] if changed else []
 
@@ -128,5 +130,5 @@ def check_can_match(rule: Rule, field: str, *, has_token_users: bool = False) ->
 
 def _known(rules: Rules, rule: Rule) -> Rule:
     its_rules = rules.get(rule.user)
-    known = None if its_rules is None else its_rules.by_name.get((rule.resource, rule.name))
-    return known or Rule(*rule.key)
+    existing_rule = None if its_rules is None else its_rules.by_name.get((rule.resource, rule.name))
+    return existing_rule or Rule(*rule.key)

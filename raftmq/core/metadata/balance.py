@@ -161,11 +161,11 @@ class _Draft:
         used = Counter[NodeId]()
         for node, host in self._hosts.items():
             used[host] += self._bytes[node]
-        known = {
+        capacities = {
             node: (used[host] + free[node]) // processes[host] for node, host in self._hosts.items() if free.get(node)
         }
-        usual = sum(known.values()) // len(known) if known else CAPACITY_UNKNOWN
-        self._capacity = {node: max(1, known.get(node, usual)) for node in self._held}
+        usual = sum(capacities.values()) // len(capacities) if capacities else CAPACITY_UNKNOWN
+        self._capacity = {node: max(1, capacities.get(node, usual)) for node in self._held}
         self._average = sum(self._bytes.values()) / max(1, sum(self._capacity.values()))
         self._band = max(BAND * self._average, BAND_LEAST)
         self._is_uneven = False
@@ -266,11 +266,11 @@ class _Draft:
         """
         held = self._held[source]
         topic_of = self._topic_of
-        here = self._shares[source]
-        there = self._shares[target]
-        if crowded := {topic for topic in self._divisible if here[topic] - there[topic] >= 2}:
+        source_shares = self._shares[source]
+        target_shares = self._shares[target]
+        if crowded := {topic for topic in self._divisible if source_shares[topic] - target_shares[topic] >= 2}:
             yield (item for item in held if topic_of[item[1]] in crowded)
-        yield (item for item in held if here[topic_of[item[1]]] > there[topic_of[item[1]]])
+        yield (item for item in held if source_shares[topic_of[item[1]]] > target_shares[topic_of[item[1]]])
         yield held
 
     # -- parts ---------------------------------------------------------------------------------------------------------

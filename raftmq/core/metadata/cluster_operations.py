@@ -101,17 +101,17 @@ def add_node(
             f"the node at {peer_host}:{peer_port} is node {answered.node}, not node {node}", field="peer_port"
         )
     _check_no_running_operation(image, node)
-    known = image.nodes.get(node)
-    if known is not None and known.id != answered:
+    node_record = image.nodes.get(node)
+    if node_record is not None and node_record.id != answered:
         raise PreconditionFailed(
             f"node {node} is already in the cluster with another disk: repair the node to replace that disk",
             field="node_id",
         )
-    if known is not None and not known.leaving:
+    if node_record is not None and not node_record.leaving:
         raise AlreadyExists(f"node {node} is in the cluster already", field="node_id")
-    if known is not None and (parent := image.nodes.get(known.parent)) is not None and parent.leaving:
+    if node_record is not None and (parent := image.nodes.get(node_record.parent)) is not None and parent.leaving:
         raise PreconditionFailed(
-            f"node {node} is an additional process on the host of node {known.parent}, which is drained and must "
+            f"node {node} is an additional process on the host of node {node_record.parent}, which is drained and must "
             "be added first",
             field="node_id",
         )
@@ -129,13 +129,13 @@ def drain_node(image: MetadataImage, node: NodeId, in_sync: InSync, wall_ms: int
     replicas, or too few nodes would stay for the controller), or NotEnoughReplicas (a partition would lose its quorum
     during the move).
     """
-    known = _node(image, node, "node_id")
+    node_record = _node(image, node, "node_id")
     _check_no_running_operation(image, node)
-    if known.leaving:
+    if node_record.leaving:
         raise AlreadyExists(f"node {node} is drained already", field="node_id")
     _check_enough_nodes_remain(image, node)
     for running in image.running():
-        if running.replication_factor >= image.hosts and not known.parent:
+        if running.replication_factor >= image.hosts and not node_record.parent:
             raise PreconditionFailed(
                 f"cluster operation {running.id} needs {running.replication_factor} nodes for its replicas: cancel it, "
                 "or add another node first",
@@ -153,7 +153,7 @@ def drain_node(image: MetadataImage, node: NodeId, in_sync: InSync, wall_ms: int
                 "replicas",
                 field="node_id",
             )
-    return [operation_started(image, OperationKind.DRAIN_NODE, node, wall_ms, known.id, moves=len(held))]
+    return [operation_started(image, OperationKind.DRAIN_NODE, node, wall_ms, node_record.id, moves=len(held))]
 
 
 def remove_node(image: MetadataImage, node: NodeId, wall_ms: int) -> list[Event]:
@@ -162,9 +162,9 @@ def remove_node(image: MetadataImage, node: NodeId, wall_ms: int) -> list[Event]
 
     Raises UnknownNode, or PreconditionFailed (the node is not drained, holds replicas, or too few nodes would stay).
     """
-    known = _node(image, node, "node_id")
+    node_record = _node(image, node, "node_id")
     _check_no_running_operation(image, node)
-    if not known.leaving:
+    if not node_record.leaving:
         raise PreconditionFailed(f"node {node} is not drained: drain it first", field="node_id")
     if held := _held(image, lambda replica: _covers(image, node, replica), is_coming_too=True):
         topic, partition = held[0]
@@ -176,9 +176,14 @@ def remove_node(image: MetadataImage, node: NodeId, wall_ms: int) -> list[Event]
     _check_enough_nodes_remain(image, node)
     return _numbered(
         operation_started(
-            image, OperationKind.REMOVE_NODE, one.id.node, wall_ms, one.id, peer=(one.peer_host, one.peer_port)
+            image,
+            OperationKind.REMOVE_NODE,
+            process.id.node,
+            wall_ms,
+            process.id,
+            peer=(process.peer_host, process.peer_port),
         )
-        for one in with_processes(image, node)
+        for process in with_processes(image, node)
     )
 
 
@@ -212,11 +217,11 @@ def repair_node(
     Raises UnknownNode, PreconditionFailed (no replica is lost, or a lost replica was its partition's only replica),
     NotEnoughReplicas.
     """
-    known = _node(image, node, "node_id")
+    node_record = _node(image, node, "node_id")
     _check_no_running_operation(image, node)
     if answered.node != node:
         raise PreconditionFailed(
-            f"the node at {known.peer_host}:{known.peer_port} is node {answered.node}, not node {node}",
+            f"the node at {node_record.peer_host}:{node_record.peer_port} is node {answered.node}, not node {node}",
             field="node_id",
         )
     if answered in image.removed:
@@ -224,7 +229,7 @@ def repair_node(
             f"the disk of node {node} was removed from the cluster: empty its data directory first", field="node_id"
         )
     lost = _lost(image, answered)
-    if known.id == answered and not lost:
+    if node_record.id == answered and not lost:
         raise PreconditionFailed(
             f"node {node} still has the disk that it registered with, so there is nothing to repair", field="node_id"
         )
@@ -326,21 +331,21 @@ def cancel(image: MetadataImage, operation: int) -> list[Event]:
     """Cancel a cluster operation, such as a node drain. Raises UnknownOperation, or PreconditionFailed if it has ended
     or cannot be cancelled.
     """
-    known = image.operations.get(operation)
-    if known is None:
+    record = image.operations.get(operation)
+    if record is None:
         raise UnknownOperation(f"there is no cluster operation {operation}", field="operation_id")
-    if known.is_over:
-        is_drained = known.kind is OperationKind.DRAIN_NODE and known.state is OperationState.DONE
-        back = f". {_return_to_service_hint(known.node)}" if is_drained else ""
+    if record.is_over:
+        is_drained = record.kind is OperationKind.DRAIN_NODE and record.state is OperationState.DONE
+        back = f". {_return_to_service_hint(record.node)}" if is_drained else ""
         raise PreconditionFailed(
-            f"cluster operation {operation} has already ended: {known.state.name}{back}", field="operation_id"
+            f"cluster operation {operation} has already ended: {record.state.name}{back}", field="operation_id"
         )
-    if known.kind is OperationKind.REMOVE_NODE:
+    if record.kind is OperationKind.REMOVE_NODE:
         raise PreconditionFailed(
-            f"node {known.node} is removed already, so cluster operation {operation} can no longer be cancelled",
+            f"node {record.node} is removed already, so cluster operation {operation} can no longer be cancelled",
             field="operation_id",
         )
-    return [] if known.state is OperationState.CANCELLING else [OperationCancelled(operation)]
+    return [] if record.state is OperationState.CANCELLING else [OperationCancelled(operation)]
 
 
 # -- progress and end ----------------------------------------------------------------------------------------------
@@ -391,7 +396,10 @@ def moves_to_begin(
     is_repair = operation.kind is OperationKind.REPAIR_NODE
     target_nodes = _target_nodes(image, operation.node)
     target_hosts = {host_of(image, target) for target in target_nodes}
-    nodes = [Candidate(one.id, one.rack, one.id.node not in target_nodes, one.parent) for one in image.nodes.values()]
+    nodes = [
+        Candidate(node_record.id, node_record.rack, node_record.id.node not in target_nodes, node_record.parent)
+        for node_record in image.nodes.values()
+    ]
     held: dict[NodeId, Load] = {}
     for _, partition in left(image, operation):
         if partition.move is not None or not is_wanted(partition.group):
@@ -400,8 +408,8 @@ def moves_to_begin(
         if not (is_repair or _can_move(image, partition, source, target_hosts)):
             continue
         if is_repair:
-            known = image.nodes.get(operation.node)
-            target = None if known is None else known.id
+            node_record = image.nodes.get(operation.node)
+            target = None if node_record is None else node_record.id
         else:
             held = held or dict(image.loads)
             kept = [replica.node for replica in partition.replicas if replica != source]
@@ -420,9 +428,13 @@ def left(image: MetadataImage, operation: OperationRecord) -> list[tuple[TopicRe
     That replica is moved again after it has arrived.
     """
     if operation.kind is OperationKind.MOVE_REPLICA:
-        found = image.partition(operation.group)
-        moving = found is not None and found[1].move is not None and found[1].move.operation == operation.id
-        return [found] if found is not None and moving else []
+        topic_and_partition = image.partition(operation.group)
+        moving = (
+            topic_and_partition is not None
+            and topic_and_partition[1].move is not None
+            and topic_and_partition[1].move.operation == operation.id
+        )
+        return [topic_and_partition] if topic_and_partition is not None and moving else []
     if operation.kind not in (OperationKind.DRAIN_NODE, OperationKind.REPAIR_NODE):
         return []
     return _held(image, lambda replica: _must_move(image, operation, replica), is_coming_too=True)
@@ -430,14 +442,18 @@ def left(image: MetadataImage, operation: OperationRecord) -> list[tuple[TopicRe
 
 def moved(image: MetadataImage, group: GroupId) -> list[Event]:
     """Mark a partition's replica move as finished, once its Raft configuration includes the new replica."""
-    found = image.partition(group)
-    return [] if found is None else _end_move(image, found[1], AssignmentChanged(group, found[1].replicas_after))
+    topic_and_partition = image.partition(group)
+    return (
+        []
+        if topic_and_partition is None
+        else _end_move(image, topic_and_partition[1], AssignmentChanged(group, topic_and_partition[1].replicas_after))
+    )
 
 
 def abandoned(image: MetadataImage, group: GroupId) -> list[Event]:
     """Mark a partition's replica move as rolled back, once its Raft configuration is the same as before the move."""
-    found = image.partition(group)
-    return [] if found is None else _end_move(image, found[1], MoveAbandoned(group))
+    topic_and_partition = image.partition(group)
+    return [] if topic_and_partition is None else _end_move(image, topic_and_partition[1], MoveAbandoned(group))
 
 
 def _end_move(image: MetadataImage, partition: PartitionRecord, ending: Event) -> list[Event]:
@@ -453,9 +469,9 @@ def with_min_in_sync(image: MetadataImage, group: GroupId, events: list[Event]) 
     So the setting falls before the first replica is removed, and rises once the last partition has its new replicas.
     Meanwhile, Raft itself makes the larger partitions wait for their majority.
     """
-    if not events or (found := image.partition(group)) is None:
+    if not events or (topic_and_partition := image.partition(group)) is None:
         return events
-    topic = found[0]
+    topic = topic_and_partition[0]
     replicas = reduce(MetadataImage.replay, events, image).topics[topic.name].replicas
     settings = fit_to_replicas(topic.settings, topic.replicas, replicas)
     return events if settings == topic.settings else [*events, TopicAltered(topic.topic_id, settings)]
@@ -467,8 +483,8 @@ def cancelled_at(image: MetadataImage, operation: OperationRecord) -> str:
     """
     node = operation.node
     moves = operation.moves
-    there = len(left(image, operation))
-    gone = max(0, moves - there)
+    staying = len(left(image, operation))
+    gone = max(0, moves - staying)
     if operation.kind is OperationKind.REPAIR_NODE:
         return f"{gone} of {moves} replicas are on the new disk; 'raftmq cluster repair-node {node}' repairs the rest"
     if operation.kind is OperationKind.BALANCE:
@@ -481,7 +497,7 @@ def cancelled_at(image: MetadataImage, operation: OperationRecord) -> str:
     if not gone:
         return f"nothing has moved: {again}"
     return (
-        f"{gone} of {moves} replicas have moved to other nodes and stay there, {there} stay on node {node}: {again}. "
+        f"{gone} of {moves} replicas have moved to other nodes and stay there, {staying} stay on node {node}: {again}. "
         "'raftmq cluster balance' moves replicas back to it"
     )
 
@@ -507,8 +523,8 @@ def _return_to_service_hint(node: NodeId) -> str:
 def ended(
     image: MetadataImage, operation: int, wall_ms: int, *, is_cancelled: bool = False, reason: str = ""
 ) -> list[Event]:
-    known = image.operations.get(operation)
-    if known is None or known.is_over:
+    operation_record = image.operations.get(operation)
+    if operation_record is None or operation_record.is_over:
         return []
     return [OperationEnded(operation, is_cancelled, reason, wall_ms)]
 
@@ -546,11 +562,11 @@ def check_address(peer_host: str, peer_port: int) -> None:
 
 
 def _node(image: MetadataImage, node: NodeId, field: str) -> NodeRecord:
-    known = image.nodes.get(node)
-    if known is None:
+    node_record = image.nodes.get(node)
+    if node_record is None:
         nodes = ", ".join(map(str, sorted(image.nodes)))
         raise UnknownNode(f"there is no node {node}: the cluster has nodes {nodes}", field=field)
-    return known
+    return node_record
 
 
 def known_topic(image: MetadataImage, name: str) -> TopicRecord:
@@ -593,8 +609,8 @@ def _held(
 def _must_move(image: MetadataImage, operation: OperationRecord, replica: ReplicaId) -> bool:
     if operation.kind is OperationKind.DRAIN_NODE:
         return _covers(image, operation.node, replica)
-    known = image.nodes.get(operation.node)
-    return replica.node == operation.node and (known is None or replica != known.id)
+    node_record = image.nodes.get(operation.node)
+    return replica.node == operation.node and (node_record is None or replica != node_record.id)
 
 
 def _covers(image: MetadataImage, node: NodeId, replica: ReplicaId) -> bool:
@@ -609,8 +625,10 @@ def _lost(image: MetadataImage, disk: ReplicaId) -> list[tuple[TopicRecord, Part
 
 def _target_nodes(image: MetadataImage, leaving: NodeId) -> frozenset[NodeId]:
     """Return the nodes that may receive the replicas of the node `leaving`."""
-    live = frozenset(number for number, known in image.nodes.items() if not (known.fenced or known.leaving))
-    return live - {known.id.node for known in with_processes(image, leaving)}
+    live = frozenset(
+        number for number, node_record in image.nodes.items() if not (node_record.fenced or node_record.leaving)
+    )
+    return live - {node_record.id.node for node_record in with_processes(image, leaving)}
 
 
 def _can_move(image: MetadataImage, partition: PartitionRecord, source: ReplicaId, target_hosts: set[NodeId]) -> bool:
@@ -651,8 +669,8 @@ def _check_not_moving(topic: TopicRecord, partition: PartitionRecord) -> None:
 
 
 def _check_enough_nodes_remain(image: MetadataImage, node: NodeId) -> None:
-    hosts = [known for known in image.nodes.values() if not known.parent]
-    staying = [known for known in hosts if not known.leaving and known.id.node != node]
+    hosts = [node_record for node_record in image.nodes.values() if not node_record.parent]
+    staying = [node_record for node_record in hosts if not node_record.leaving and node_record.id.node != node]
     least = min(VOTERS_LEAST, len(hosts))
     if len(staying) < least:
         raise PreconditionFailed(
@@ -716,12 +734,16 @@ def give_up(
 
     add([OperationCancelled(running.id) for running in image.running() if _depends_on_lost_disks(running, disks, left)])
     for disk in sorted(disks):
-        known = image.nodes.get(disk.node)
-        if known is not None and known.id == disk:
-            add(_vacated(image, known, wall_ms))
+        node_record = image.nodes.get(disk.node)
+        if node_record is not None and node_record.id == disk:
+            add(_vacated(image, node_record, wall_ms))
     for group, members in sorted(left.items()):
-        found = image.partition(group)
-        add([] if found is None else with_min_in_sync(image, group, _reassigned(image, found[1], frozenset(members))))
+        topic_and_partition = image.partition(group)
+        add(
+            []
+            if topic_and_partition is None
+            else with_min_in_sync(image, group, _reassigned(image, topic_and_partition[1], frozenset(members)))
+        )
     return decided
 
 
@@ -751,13 +773,13 @@ def _reassigned(image: MetadataImage, partition: PartitionRecord, left: frozense
     return [] if (after, None) == (partition.replicas, partition.move) else [AssignmentChanged(partition.group, after)]
 
 
-def _vacated(image: MetadataImage, known: NodeRecord, wall_ms: int) -> list[Event]:
-    node = known.id.node
-    peer = (known.peer_host, known.peer_port)
-    removed = operation_started(image, OperationKind.REMOVE_NODE, node, wall_ms, known.id, peer=peer)
+def _vacated(image: MetadataImage, record: NodeRecord, wall_ms: int) -> list[Event]:
+    node = record.id.node
+    peer = (record.peer_host, record.peer_port)
+    removed = operation_started(image, OperationKind.REMOVE_NODE, node, wall_ms, record.id, peer=peer)
     why = f"the disk was declared lost: 'raftmq cluster repair-node {node}' rebuilds the replicas on a new disk"
     vacant = NodeRegistered(
-        ReplicaId(node, VACANT), BootCount(0), known.host, known.client_port, *peer, known.http_port, known.rack,
-        known.max_cluster_version, parent=known.parent,
+        ReplicaId(node, VACANT), BootCount(0), record.host, record.client_port, *peer, record.http_port, record.rack,
+        record.max_cluster_version, parent=record.parent,
     )  # fmt: skip
     return [removed, OperationEnded(removed.operation, False, why, wall_ms), vacant, NodeFenced(node)]

@@ -80,7 +80,7 @@ def was_left_by_amqp(topic: TopicRecord) -> bool:
 
 def was_created_as_queue(topic: TopicRecord) -> bool:
     """Return whether the topic only stores a queue, so that it need not keep what was acknowledged. A stream must."""
-    return not streams.is_stream(topic.settings) and any(was_created_by(topic, one) for one in PROTOCOL_GROUPS)
+    return not streams.is_stream(topic.settings) and any(was_created_by(topic, group) for group in PROTOCOL_GROUPS)
 
 
 # -- declaring ---------------------------------------------------------------------------------------------------------
@@ -242,10 +242,12 @@ def _unsubscribe(image: MetadataImage, topic: TopicRecord) -> list[Event]:
 def _redriving_to(image: MetadataImage, name: str) -> list[tuple[TopicRecord, QueueGroupRecord]]:
     """Return the SQS queues whose redrive policy names the queue `name`."""
     groups = [
-        one for one in image.queue_groups.values() if one.name == SQS and one.own_settings.dead_letter_topic == name
+        group
+        for group in image.queue_groups.values()
+        if group.name == SQS and group.own_settings.dead_letter_topic == name
     ]
-    found = ((image.topic_by_id(group.topic_id), group) for group in sorted(groups, key=lambda group: group.id))
-    return [(topic, group) for topic, group in found if topic is not None]
+    pairs = ((image.topic_by_id(group.topic_id), group) for group in sorted(groups, key=lambda group: group.id))
+    return [(topic, group) for topic, group in pairs if topic is not None]
 
 
 def _set_receives(topic: TopicRecord, group: QueueGroupRecord, *, in_force: int, suspended: int) -> list[Event]:
@@ -276,7 +278,10 @@ def resume_redrive_policies(image: MetadataImage, decided: Sequence[Event], name
     This applies if `decided` creates the SQS queue `name`, which those policies target.
     """
     events = list(decided)
-    if any(isinstance(one, QueueGroupSet) and one.name == SQS and one.id not in image.queue_groups for one in decided):
+    if any(
+        isinstance(event, QueueGroupSet) and event.name == SQS and event.id not in image.queue_groups
+        for event in decided
+    ):
         for topic, group in _redriving_to(image, name):
             receives = _label(topic, SQS).get(_SUSPENDED_RECEIVES)
             if (

@@ -218,16 +218,18 @@ def replay_exchange(image: MetadataImage, event: ExchangeEvent) -> MetadataImage
             record = replace(present(exchanges.get(name), event), label=label)
             return replace(image, exchanges=with_changes(exchanges, {name: record}))
         case ExchangeDeleted(name):
-            known = present(exchanges.get(name), event)
-            own: list[Way] = [(name, binding) for binding in known.bindings]
-            alternate_way: list[Way] = [(name, None)] if known.alternate else []
-            image = _without_ways(image, dict.fromkeys((*own, *alternate_way, *image.ways.get(("", name), ()))))
+            existing = present(exchanges.get(name), event)
+            binding_ways: list[Way] = [(name, binding) for binding in existing.bindings]
+            alternate_way: list[Way] = [(name, None)] if existing.alternate else []
+            image = _without_ways(
+                image, dict.fromkeys((*binding_ways, *alternate_way, *image.ways.get(("", name), ())))
+            )
             return replace(image, exchanges=without(image.exchanges, [name]))
         case BindingAdded(exchange, binding):
-            known = present(exchanges.get(exchange), event)
-            fits(binding not in known.bindings and bool(binding.topic) != bool(binding.exchange), event)
+            existing = present(exchanges.get(exchange), event)
+            fits(binding not in existing.bindings and bool(binding.topic) != bool(binding.exchange), event)
             fits((binding.topic in image.topics) if binding.topic else (binding.exchange in exchanges), event)
-            record = replace(known, bindings=Bindings(known.bindings).changed(added=[binding]))
+            record = replace(existing, bindings=Bindings(existing.bindings).changed(added=[binding]))
             return replace(
                 image,
                 exchanges=with_changes(exchanges, {exchange: record}),
@@ -247,7 +249,7 @@ def index_ways(exchanges: Iterable[ExchangeRecord]) -> Ways:
             ways.setdefault(("", exchange.alternate), {})[exchange.name, None] = None
         for binding in exchange.bindings:
             ways.setdefault((binding.topic, binding.exchange), {})[exchange.name, binding] = None
-    return SharedMap({destination: SharedMap(found) for destination, found in ways.items()})
+    return SharedMap({destination: SharedMap(destination_ways) for destination, destination_ways in ways.items()})
 
 
 def without_ways_to(image: MetadataImage, topic: str) -> MetadataImage:
@@ -274,11 +276,11 @@ def _without_ways(image: MetadataImage, gone: Iterable[Way]) -> MetadataImage:
         by_destination.setdefault(destination, []).append(way)
     records = {}
     for name, unbound in by_exchange.items():
-        known = image.exchanges[name]
-        alternate = "" if name in orphans else known.alternate
-        bindings = Bindings(known.bindings).changed((), unbound)
+        exchange = image.exchanges[name]
+        alternate = "" if name in orphans else exchange.alternate
+        bindings = Bindings(exchange.bindings).changed((), unbound)
         records[name] = ExchangeRecord(
-            name, known.kind, alternate, known.label, bindings, known.policy, known.incarnation
+            name, exchange.kind, alternate, exchange.label, bindings, exchange.policy, exchange.incarnation
         )
     unreached = [to for to, ways in by_destination.items() if len(ways) == len(image.ways[to])]
     reached = {to: ways for to, ways in by_destination.items() if len(ways) < len(image.ways[to])}
@@ -325,13 +327,14 @@ def declare_exchange(image: MetadataImage, wanted: ExchangeDeclared) -> list[Exc
         raise InvalidArgument("an exchange cannot be its own alternate exchange", field="alternate_exchange")
     if wanted.alternate:
         _exchange(image, wanted.alternate, "alternate_exchange")
-    known = image.exchanges.get(wanted.name)
-    if known is not None:
-        if (known.kind, known.alternate) == (wanted.kind, wanted.alternate):
+    existing = image.exchanges.get(wanted.name)
+    if existing is not None:
+        if (existing.kind, existing.alternate) == (wanted.kind, wanted.alternate):
             return []
-        alternate = f"alternate {known.alternate!r}" if known.alternate else "no alternate"
+        alternate = f"alternate {existing.alternate!r}" if existing.alternate else "no alternate"
         raise AlreadyExists(
-            f"exchange {wanted.name} already exists with kind {known.kind.name.lower()} and {alternate}", field="name"
+            f"exchange {wanted.name} already exists with kind {existing.kind.name.lower()} and {alternate}",
+            field="name",
         )
     if len(image.exchanges) >= EXCHANGES_MAX:
         raise PreconditionFailed(
@@ -346,10 +349,10 @@ def relabel_exchange(image: MetadataImage, name: str, before: str, label: str) -
     Raises InvalidArgument, UnknownExchange, or PreconditionFailed if the current label is neither `before` nor `label`.
     """
     _check_label(label, "label")
-    known = _exchange(image, name, "name")
-    if known.label not in (before, label):
+    record = _exchange(image, name, "name")
+    if record.label not in (before, label):
         raise PreconditionFailed(f"the label of exchange {name} was changed by another request", field="replaced_label")
-    return [] if known.label == label else [ExchangeRelabelled(name, label)]
+    return [] if record.label == label else [ExchangeRelabelled(name, label)]
 
 
 def delete_exchange(
@@ -378,17 +381,17 @@ def bind(image: MetadataImage, exchange: str, binding: Binding) -> list[Exchange
 
     Raises InvalidArgument, UnknownExchange, UnknownTopic, or PreconditionFailed (there are too many bindings).
     """
-    known = _exchange(image, exchange, "exchange")
-    check_binding(known, binding)
+    record = _exchange(image, exchange, "exchange")
+    check_binding(record, binding)
     if binding.exchange:
         _exchange(image, binding.exchange, "binding.exchange")
     elif binding.topic not in image.topics:
         raise UnknownTopic(f"there is no topic {binding.topic[:NAME_SHOWN]!r}", field="binding.topic")
-    if binding in known.bindings:
+    if binding in record.bindings:
         return []
-    if len(known.bindings) >= BINDINGS_MAX:
+    if len(record.bindings) >= BINDINGS_MAX:
         raise PreconditionFailed(
-            f"exchange {exchange} has {len(known.bindings)} bindings and allows no more: bind another exchange to "
+            f"exchange {exchange} has {len(record.bindings)} bindings and allows no more: bind another exchange to "
             "it, and add further bindings to that one",
             field="binding",
         )
@@ -431,10 +434,10 @@ def unbind(image: MetadataImage, exchange: str, binding: Binding) -> list[Exchan
 
 
 def _exchange(image: MetadataImage, name: str, field: str) -> ExchangeRecord:
-    known = image.exchanges.get(name)
-    if known is None:
+    record = image.exchanges.get(name)
+    if record is None:
         raise UnknownExchange(f"there is no exchange {name[:NAME_SHOWN]!r}", field=field)
-    return known
+    return record
 
 
 def check_binding(exchange: ExchangeRecord, binding: Binding) -> None:

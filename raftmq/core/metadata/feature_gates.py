@@ -233,7 +233,9 @@ def supported(settings: QueueSettings, cluster_version: int) -> QueueSettings:
     """
     if cluster_version == NEW_CLUSTER or cluster_version >= DUE_TIMES:
         return settings
-    newer: dict[str, Any] = {one.name: one.default for one in QUEUE_GROUP_SETTINGS if one.since >= DUE_TIMES}
+    newer: dict[str, Any] = {
+        setting.name: setting.default for setting in QUEUE_GROUP_SETTINGS if setting.since >= DUE_TIMES
+    }
     return replace(settings, **newer)
 
 
@@ -304,7 +306,7 @@ def raised_to(version: int, image: MetadataImage, members: Iterable[ReplicaId]) 
     """
     if version <= image.cluster_version:
         return []
-    too_old = [node for node, known in sorted(image.nodes.items()) if known.max_cluster_version < version]
+    too_old = [node for node, node_record in sorted(image.nodes.items()) if node_record.max_cluster_version < version]
     if too_old:
         nodes = ", ".join(map(str, too_old))
         raise ClusterTooOld(

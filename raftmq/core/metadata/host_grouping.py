@@ -17,15 +17,15 @@ from raftmq.core.metadata.image import MetadataImage, NodeRecord
 
 def host_of(image: MetadataImage, node: NodeId) -> NodeId:
     """Return the host of a node. A node that has not registered counts as a host of its own."""
-    known = image.nodes.get(node)
-    return node if known is None else known.host_id
+    node_record = image.nodes.get(node)
+    return node if node_record is None else node_record.host_id
 
 
 def with_processes(image: MetadataImage, node: NodeId) -> list[NodeRecord]:
     """Return a node together with the nodes that run as additional processes on its host, in id order. Cluster
     operations on `node`, such as a drain, cover all of them.
     """
-    return [known for number, known in sorted(image.nodes.items()) if node in (number, known.parent)]
+    return [node_record for number, node_record in sorted(image.nodes.items()) if node in (number, node_record.parent)]
 
 
 def on_same_host(image: MetadataImage, replicas: Iterable[ReplicaId], source: NodeId, target: NodeId) -> NodeId | None:

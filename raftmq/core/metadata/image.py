@@ -123,9 +123,9 @@ class TopicRecord:
         """
         if self.mirror_source:
             return 0
-        own = self.settings.unused_ms
+        own_unused_ms = self.settings.unused_ms
         given = 0 if self.policy is None else self.policy.unused_ms
-        return min(own or given, given or own)
+        return min(own_unused_ms or given, given or own_unused_ms)
 
     @property
     def replicas(self) -> int:
@@ -294,11 +294,11 @@ class MetadataImage:
         """Return the topic and partition that the Raft group `group` replicates, or None if there is no such
         partition.
         """
-        found = self.groups.get(group)
-        if found is None:
+        location = self.groups.get(group)
+        if location is None:
             return None
-        topic = self.topics[found[0]]
-        return topic, topic.partitions[found[1]]
+        topic = self.topics[location[0]]
+        return topic, topic.partitions[location[1]]
 
     def grown_since(self, before: MetadataImage) -> list[GroupId]:
         """Find the topics that gained partitions since the older metadata `before`, and return the Raft group ids of
@@ -350,8 +350,8 @@ class MetadataImage:
         """Return whether `replica`, a node id and disk id, belongs to a cluster member or to a node that is being
         added.
         """
-        known = self.nodes.get(replica.node)
-        return (known is not None and known.id == replica) or any(
+        node_record = self.nodes.get(replica.node)
+        return (node_record is not None and node_record.id == replica) or any(
             operation.kind is OperationKind.ADD_NODE and operation.replica == replica for operation in self.running()
         )
 
@@ -498,14 +498,14 @@ class MetadataImage:
         return blake2b(repr(content).encode(), digest_size=16).hexdigest()
 
     def _register(self, event: events.NodeRegistered) -> MetadataImage:
-        known = self.nodes.get(event.id.node)
+        existing_node = self.nodes.get(event.id.node)
         registration = _fields_of(event)
-        if known is None:
+        if existing_node is None:
             # A new node is not fenced: its registration shows that it is running. A drained host stays drained.
             parent = self.nodes.get(event.parent)
             node = NodeRecord(**registration, fenced=False, leaving=parent is not None and parent.leaving)
         else:
-            node = replace(known, **registration)
+            node = replace(existing_node, **registration)
         return replace(self, nodes=with_changes(self.nodes, {event.id.node: node}))
 
     def _with_node(self, node: NodeId, **changes: Any) -> MetadataImage:
@@ -513,8 +513,10 @@ class MetadataImage:
 
     def _with_leaving(self, node: NodeId, leaving: bool) -> MetadataImage:
         """Set or clear the drained flag of a node, and of the nodes that run as additional processes on its host."""
-        covered = {number: known for number, known in self.nodes.items() if node in (number, known.parent)}
-        changed = {number: replace(known, leaving=leaving) for number, known in covered.items()}
+        covered = {
+            number: node_record for number, node_record in self.nodes.items() if node in (number, node_record.parent)
+        }
+        changed = {number: replace(node_record, leaving=leaving) for number, node_record in covered.items()}
         return replace(self, nodes=with_changes(self.nodes, changed))
 
     def _create(self, event: events.TopicCreated) -> MetadataImage:
@@ -583,7 +585,7 @@ class MetadataImage:
     def _start(self, event: events.OperationStarted) -> MetadataImage:
         fits(event.operation == self.next_operation_id, event)
         started = OperationRecord(**_fields_of(event))
-        over = [number for number, known in sorted(self.operations.items()) if known.is_over]
+        over = [number for number, operation_record in sorted(self.operations.items()) if operation_record.is_over]
         kept = without(self.operations, over[: max(0, len(over) - OPERATIONS_KEPT)])
         image = replace(
             self, operations=with_changes(kept, {event.operation: started}), next_operation_id=event.operation + 1
@@ -591,15 +593,15 @@ class MetadataImage:
         if event.replication_factor:
             topic, _ = present(self.partition(event.group), event)
             return image._with_topic(self._with_factor(topic, event.replication_factor))
-        known = image.nodes.get(event.node)
-        if event.kind is OperationKind.MOVE_REPLICA or known is None:
+        node_record = image.nodes.get(event.node)
+        if event.kind is OperationKind.MOVE_REPLICA or node_record is None:
             return image
         if event.kind is OperationKind.REMOVE_NODE:
             gone = without(image.nodes, [event.node])
-            return replace(image, nodes=gone, removed=image.removed | {known.id})
+            return replace(image, nodes=gone, removed=image.removed | {node_record.id})
         if event.kind is OperationKind.REPAIR_NODE:
             assert event.replica is not None, "a repair names the new disk"
-            if known.id == event.replica:
+            if node_record.id == event.replica:
                 return image
             # The node reports the new disk's boot count when it registers.
             return image._with_node(event.node, id=event.replica, boot_count=BootCount(0))
@@ -614,17 +616,23 @@ class MetadataImage:
         return self._with_partition(moving)
 
     def _cancel(self, event: Event, operation: int) -> MetadataImage:
-        known = present(self.operations.get(operation), event)
-        fits(known.state is OperationState.RUNNING, event)
-        return self._with_operation(replace(known, state=OperationState.CANCELLING))
+        operation_record = present(self.operations.get(operation), event)
+        fits(operation_record.state is OperationState.RUNNING, event)
+        return self._with_operation(replace(operation_record, state=OperationState.CANCELLING))
 
     def _end(self, event: events.OperationEnded) -> MetadataImage:
-        known = present(self.operations.get(event.operation), event)
-        fits(not known.is_over and not self.moves_of(event.operation), event)
+        operation_record = present(self.operations.get(event.operation), event)
+        fits(not operation_record.is_over and not self.moves_of(event.operation), event)
         state = OperationState.CANCELLED if event.is_cancelled else OperationState.DONE
-        image = self._with_operation(replace(known, state=state, reason=event.reason, ended_ms=event.wall_ms))
-        if event.is_cancelled and known.kind is OperationKind.DRAIN_NODE and known.node in self.nodes:
-            return image._with_leaving(known.node, False)
+        image = self._with_operation(
+            replace(operation_record, state=state, reason=event.reason, ended_ms=event.wall_ms)
+        )
+        if (
+            event.is_cancelled
+            and operation_record.kind is OperationKind.DRAIN_NODE
+            and operation_record.node in self.nodes
+        ):
+            return image._with_leaving(operation_record.node, False)
         return image
 
     def _with_operation(self, operation: OperationRecord) -> MetadataImage:

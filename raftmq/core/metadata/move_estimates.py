@@ -63,11 +63,11 @@ def moves_of(image: MetadataImage, operation: OperationRecord, in_sync: InSync |
 
 def _by_replica(image: MetadataImage, move: MoveBegun) -> list[MoveBegun]:
     """Split a move into one for each replica. An added replica has no source, and a removed one has no target."""
-    found = image.partition(move.group)
-    if found is None or not move.replicas:
+    topic_and_partition = image.partition(move.group)
+    if topic_and_partition is None or not move.replicas:
         return [move]
-    removed = [replica for replica in found[1].replicas if replica not in move.replicas]
-    added = [replica for replica in move.replicas if replica not in found[1].replicas]
+    removed = [replica for replica in topic_and_partition[1].replicas if replica not in move.replicas]
+    added = [replica for replica in move.replicas if replica not in topic_and_partition[1].replicas]
     return [MoveBegun(move.operation, move.group, source, target) for source, target in zip_longest(removed, added)]
 
 
@@ -97,7 +97,7 @@ def outlook(
     for group in {move.group for move in moves if move.source and image.admits(move.source)}:
         verified.update({replica.node: size.get(group, 0) for replica in after[group]})
     verifying_s = max(verified.values(), default=0) / verify_bytes_per_s
-    small = sum(one < SMALL_REPLICA_BYTES for one in sizes)
+    small = sum(replica_size < SMALL_REPLICA_BYTES for replica_size in sizes)
     waves = max(-(-small // SMALL_MOVES_AT_ONCE), (len(moves) - small) / MOVES_AT_ONCE)
     nodes = sorted({*image.nodes, *(move.source.node for move in moves if move.source)})
     return Outlook(

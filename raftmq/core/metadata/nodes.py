@@ -41,28 +41,28 @@ def register_node(image: MetadataImage, event: NodeRegistered) -> list[Event]:
             f"{event.max_cluster_version}: upgrade it",
             field="max_cluster_version",
         )
-    known = image.nodes.get(event.id.node)
+    existing = image.nodes.get(event.id.node)
     if event.id in image.removed:
         raise was_removed(event.id.node)
     if event.parent:
         _check_parent(image, event)
-    if known is None:
+    if existing is None:
         return [event]
-    if known.parent != event.parent:
+    if existing.parent != event.parent:
         raise PreconditionFailed(
-            f"node {event.id.node} must stay {_role(known)}, because its replicas were placed for that host, but it "
+            f"node {event.id.node} must stay {_role(existing)}, because its replicas were placed for that host, but it "
             f"now runs as {_role(event)}. Drain and remove it first",
             field="parent",
         )
-    if known.id != event.id:
+    if existing.id != event.id:
         raise PreconditionFailed(
-            f"node {event.id.node} is registered with disk id {known.id.store:x}, but now reports "
+            f"node {event.id.node} is registered with disk id {existing.id.store:x}, but now reports "
             f"{event.id.store:x}: its disk was replaced or emptied. Restore the old directory, or repair the node",
             field="id.store",
         )
-    if event.boot_count < known.boot_count:
+    if event.boot_count < existing.boot_count:
         raise PreconditionFailed(
-            f"node {event.id.node} has started {known.boot_count} times, but its disk records only "
+            f"node {event.id.node} has started {existing.boot_count} times, but its disk records only "
             f"{event.boot_count}: its data directory is an older copy, such as a restored backup",
             field="boot",
         )
@@ -106,10 +106,10 @@ def set_fenced(image: MetadataImage, node: NodeId, fenced: bool) -> list[Event]:
 
 
 def _registered(image: MetadataImage, node: NodeId) -> NodeRecord:
-    known = image.nodes.get(node)
-    if known is None:
+    node_record = image.nodes.get(node)
+    if node_record is None:
         raise UnknownNode(f"node {node} has never registered", field="node")
-    return known
+    return node_record
 
 
 def check_host(host: str, field: str) -> None:

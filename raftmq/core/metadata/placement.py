@@ -148,12 +148,16 @@ def led_by(
     `already`. Nothing changes unless one of them is a live member of `nodes`. In a partition where the leader has no
     replica, it replaces the one on its own host, or else one in its own rack, or else the last one.
     """
-    processes = [one for one in nodes if node and node in (one.id.node, one.parent) and not one.fenced]
+    processes = [
+        candidate
+        for candidate in nodes
+        if node and node in (candidate.id.node, candidate.parent) and not candidate.fenced
+    ]
     if not processes:
         return list(placed)
-    leaders = {one.id: (already or {}).get(one.id.node, Load()).leaders for one in processes}
-    same_host = {one.id for one in nodes if one.host_id == processes[0].host_id}
-    same_rack = {one.id for one in nodes if one.failure_domain == processes[0].failure_domain}
+    leaders = {process.id: (already or {}).get(process.id.node, Load()).leaders for process in processes}
+    same_host = {candidate.id for candidate in nodes if candidate.host_id == processes[0].host_id}
+    same_rack = {candidate.id for candidate in nodes if candidate.failure_domain == processes[0].failure_domain}
 
     def led(replicas: Assignment) -> Assignment:
         leader = min(leaders, key=lambda replica: (leaders[replica], replica not in replicas, replica))
@@ -316,11 +320,11 @@ def plan_transfers(
     for group in sorted(image.groups):
         if len(transfers) >= limit:
             break
-        found = image.partition(group)
+        topic_and_partition = image.partition(group)
         leader = leaders.get(group)
-        if found is None or leader is None or group in resting:
+        if topic_and_partition is None or leader is None or group in resting:
             continue
-        preferred = found[1].replicas[0]
+        preferred = topic_and_partition[1].replicas[0]
         node = image.nodes.get(preferred.node)
         if leader == preferred.node or node is None or node.id != preferred:
             continue
@@ -407,5 +411,5 @@ def _remains_voter(image: MetadataImage, voter: ReplicaId) -> bool:
     """Return whether a voter of the controller's Raft group should remain one, because it is not drained, removed or
     replaced by a new disk. An initial voter that has not registered yet remains one too.
     """
-    known = image.nodes.get(voter.node)
-    return voter not in image.removed and (known is None or (known.id == voter and not known.leaving))
+    node_record = image.nodes.get(voter.node)
+    return voter not in image.removed and (node_record is None or (node_record.id == voter and not node_record.leaving))

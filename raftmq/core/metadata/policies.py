@@ -90,7 +90,7 @@ def index_policies(policies: Iterable[PolicySet]) -> RankedPolicies:
     by_prefix: dict[str, list[PolicySet]] = {}
     for policy in policies:
         by_prefix.setdefault(VirtualHost(policy.vhost).prefix, []).append(policy)
-    return SharedMap({prefix: _ranked(found) for prefix, found in sorted(by_prefix.items())})
+    return SharedMap({prefix: _ranked(vhost_policies) for prefix, vhost_policies in sorted(by_prefix.items())})
 
 
 def replay_policy(image: MetadataImage, event: PolicyEvent) -> MetadataImage:
@@ -98,8 +98,8 @@ def replay_policy(image: MetadataImage, event: PolicyEvent) -> MetadataImage:
     updated by separate, later events (``policy_reconciliation``).
     """
     prefix = VirtualHost(event.vhost).prefix
-    known = image.policies.get(event.key)
-    ranked = tuple(policy for policy in image.ranked_policies.get(prefix, ()) if policy is not known)
+    existing_policy = image.policies.get(event.key)
+    ranked = tuple(policy for policy in image.ranked_policies.get(prefix, ()) if policy is not existing_policy)
     if isinstance(event, PolicySet):
         policies = with_changes(image.policies, {event.key: event})
         ranked = _ranked([*ranked, event])
@@ -146,17 +146,17 @@ def set_policy(image: MetadataImage, policy: PolicySet, *, only_new: bool = Fals
     policy, prefix = validated(policy), VirtualHost(policy.vhost).prefix
     if virtual_hosts.find(image, policy.vhost) is None:
         raise NotFound(f"there is no virtual host {policy.vhost[:100]!r}", field="policy.vhost")
-    known = image.policies.get(policy.key)
-    if known is not None and (only_new or known == policy):
+    existing_policy = image.policies.get(policy.key)
+    if existing_policy is not None and (only_new or existing_policy == policy):
         return []
-    if known is None and (
+    if existing_policy is None and (
         len(image.policies) >= POLICIES_MAX or len(image.ranked_policies.get(prefix, ())) >= VHOST_POLICIES_MAX
     ):
         raise PreconditionFailed(
             f"a virtual host can have at most {VHOST_POLICIES_MAX} policies, and a cluster {POLICIES_MAX}: delete some",
             field="policy.name",
         )
-    patterns = {policy.pattern, *(other.pattern for other in image.policies.values() if other is not known)}
+    patterns = {policy.pattern, *(other.pattern for other in image.policies.values() if other is not existing_policy)}
     if sum(compiled(pattern).steps for pattern in patterns) > STEPS_TOTAL_MAX:
         raise PreconditionFailed(
             "the patterns of all policies together are too complex: simplify or delete some", field="policy.pattern"
@@ -181,21 +181,21 @@ def matching(image: MetadataImage, prefix: str, name: str, kind: str) -> Applied
 
     `name` is the name that clients use, and `kind` is EXCHANGE or the type of the queue.
     """
-    found: dict[bool, PolicySet] = {}
+    matches: dict[bool, PolicySet] = {}
     for policy in image.ranked_policies.get(prefix, ()):
         if (
-            policy.is_operator not in found
+            policy.is_operator not in matches
             and kind in APPLY_TO[policy.apply_to]
             and not (policy.is_operator and kind == EXCHANGE)
             and compiled(policy.pattern).search(name)
             and definitions.is_applicable(definitions.decode(policy.definition), kind)
         ):
-            found[policy.is_operator] = policy
-    return _combined(found.get(False), found.get(True)) if found else None
+            matches[policy.is_operator] = policy
+    return _combined(matches.get(False), matches.get(True)) if matches else None
 
 
 @lru_cache(POLICIES_MAX)
 def _combined(policy: PolicySet | None, operator: PolicySet | None) -> AppliedPolicy:
-    names = ["" if one is None else one.name for one in (policy, operator)]
-    given = [{} if one is None else definitions.decode(one.definition) for one in (policy, operator)]
+    names = ["" if applied is None else applied.name for applied in (policy, operator)]
+    given = [{} if applied is None else definitions.decode(applied.definition) for applied in (policy, operator)]
     return AppliedPolicy(names[0], names[1], definitions.encode(definitions.with_operator_policy(*given)))

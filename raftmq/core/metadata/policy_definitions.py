@@ -127,7 +127,7 @@ def check_key(key: str, value: object) -> None:
             check_name(sibling_name("", value), _FIELD, "an exchange")
     elif key not in STORAGE_KEYS:
         problem = f"is not supported: a key must be one of {', '.join(SUPPORTED_KEYS)}"
-    elif not all(isinstance(one, str | int) for one in (value if isinstance(value, list) else [value])):
+    elif not all(isinstance(item, str | int) for item in (value if isinstance(value, list) else [value])):
         problem = "must be a string, an integer or a list of them"
     if problem:
         raise InvalidArgument(f"{key[:100]!r} {problem}", field=_FIELD)
@@ -135,8 +135,8 @@ def check_key(key: str, value: object) -> None:
 
 def interval_ms(value: object) -> int:
     """Return the milliseconds of an interval in RabbitMQ's syntax, such as "7D", or 0 if `value` is not one."""
-    found = _INTERVAL.fullmatch(value) if isinstance(value, str) else None
-    return 0 if found is None else min(int(found[1]) * _UNIT_S[found[2]] * 1000, AGE_MAX_MS)
+    match = _INTERVAL.fullmatch(value) if isinstance(value, str) else None
+    return 0 if match is None else min(int(match[1]) * _UNIT_S[match[2]] * 1000, AGE_MAX_MS)
 
 
 def retention_limits(given: Definition, prefix: str = "") -> dict[str, int]:
@@ -167,11 +167,11 @@ def is_applicable(definition: Definition, kind: str) -> bool:
 # -- precedence --------------------------------------------------------------------------------------------------------
 
 
-def _merged(own: Definition, given: Definition, given_wins: Callable[[str], bool]) -> dict[str, Any]:
-    merged = {**given, **own}
-    for key in (key for key in given if key in own):
+def _merged(declared: Definition, given: Definition, given_wins: Callable[[str], bool]) -> dict[str, Any]:
+    merged = {**given, **declared}
+    for key in (key for key in given if key in declared):
         if key in _LIMITS:
-            merged[key] = min(given[key], own[key], key=lambda limit: (limit < 0, limit))
+            merged[key] = min(given[key], declared[key], key=lambda limit: (limit < 0, limit))
         elif given_wins(key):
             merged[key] = given[key]
     return merged
@@ -202,84 +202,91 @@ def overflow_of(requested: str, arguments: Mapping[str, Any]) -> str:
 
 def effective_arguments(arguments: Mapping[str, Any], definition: Definition) -> dict[str, Any]:
     """Return the ``x-`` arguments that are in force for an AMQP queue."""
-    own = {name.removeprefix("x-"): value for name, value in arguments.items()}
+    declared = {name.removeprefix("x-"): value for name, value in arguments.items()}
     given = {key: value for key, value in definition.items() if key in SUPPORTED_KEYS and key != ALTERNATE_EXCHANGE}
     if given.get(DEAD_LETTER_EXCHANGE) == DEFAULT_EXCHANGE:
         given[DEAD_LETTER_EXCHANGE] = ""
-    merged = _merged(own, given, lambda key: key == OVERFLOW and queue_type(arguments) == QUORUM)
+    merged = _merged(declared, given, lambda key: key == OVERFLOW and queue_type(arguments) == QUORUM)
     if queue_type(arguments) == STREAM:
         merged |= given
     return {f"x-{key}": value for key, value in merged.items()}
 
 
 def effective_settings(
-    topic: str, own: QueueSettings, definition: Definition, arguments: Mapping[str, Any] | None
+    topic: str, own_settings: QueueSettings, definition: Definition, arguments: Mapping[str, Any] | None
 ) -> QueueSettings:
     """Return the settings of a work queue (queue group) on `topic`, after its policies have been applied.
 
     `arguments` are those of the AMQP queue that the group stands for, or None for any other group. They distinguish a
     value that the application has chosen from a default, which a policy replaces.
     """
-    settings = _with_length_limits(own, definition, arguments)
+    settings = _with_length_limits(own_settings, definition, arguments)
     if (ttl_ms := definition.get("message-ttl")) is not None:
         settings = replace(settings, message_ttl_ms=_lower(settings.message_ttl_ms, ttl_ms or AT_ONCE_MS))
     if (returns_max := definition.get("delivery-limit")) is not None:
-        chosen = own.deliveries_max if arguments is None or "x-delivery-limit" in arguments else 0
+        chosen = own_settings.deliveries_max if arguments is None or "x-delivery-limit" in arguments else 0
         settings = replace(settings, deliveries_max=_lower(chosen, returns_max + 1))
         if arguments is not None and settings.deliveries_max:
             settings = replace(settings, at_end="park")
-    if ALERT_AFTER in definition and own.alert_after_ms == QUEUE_GROUP_SETTINGS["alert_after_ms"].default:
+    if ALERT_AFTER in definition and own_settings.alert_after_ms == QUEUE_GROUP_SETTINGS["alert_after_ms"].default:
         settings = replace(settings, alert_after_ms=definition[ALERT_AFTER])
     return _with_dead_letters(topic, settings, definition, arguments)
 
 
-def _lower(one: int, other: int) -> int:
+def _lower(first: int, other: int) -> int:
     """Return the lower of two limits, where 0 means no limit."""
-    return min(one or other, other or one)
+    return min(first or other, other or first)
 
 
 def _with_length_limits(
-    own: QueueSettings, definition: Definition, arguments: Mapping[str, Any] | None
+    own_settings: QueueSettings, definition: Definition, arguments: Mapping[str, Any] | None
 ) -> QueueSettings:
     limits = {key: definition[key] for key in ("max-length", "max-length-bytes") if key in definition}
     overflow = definition.get(OVERFLOW, "drop-head")
     if arguments and "x-overflow" in arguments and (OVERFLOW not in definition or queue_type(arguments) == CLASSIC):
         overflow = arguments["x-overflow"]
     overflow = overflow_of(overflow, arguments or {})
-    settings = own
+    settings = own_settings
     if 0 in limits.values():  # In the settings, 0 would mean no limit.
         if arguments is not None and overflow == "drop-head":  # The AMQP listener enforces it with a TTL.
-            settings = replace(settings, message_ttl_ms=_lower(own.message_ttl_ms, AT_ONCE_MS))
+            settings = replace(settings, message_ttl_ms=_lower(own_settings.message_ttl_ms, AT_ONCE_MS))
         else:  # A queue that rejects publishers must keep the messages that it already has.
             limits = {"max-length": 1}
     if records := limits.get("max-length"):
-        settings = replace(settings, max_depth_records=_lower(own.max_depth_records, records))
-    if (size := limits.get("max-length-bytes")) and _lower(own.max_depth_bytes, size) == size:
+        settings = replace(settings, max_depth_records=_lower(own_settings.max_depth_records, records))
+    if (size := limits.get("max-length-bytes")) and _lower(own_settings.max_depth_bytes, size) == size:
         settings = replace(settings, max_depth_bytes=size, depth_values_only=True)
-    if not settings.depth or (own.depth and OVERFLOW not in definition):
+    if not settings.depth or (own_settings.depth and OVERFLOW not in definition):
         return settings
     return replace(
         settings,
         overflow="drop_oldest" if overflow == "drop-head" else "reject",
-        depth_counts_leased=own.depth_counts_leased and bool(own.depth),  # RabbitMQ counts only ready messages.
+        depth_counts_leased=own_settings.depth_counts_leased
+        and bool(own_settings.depth),  # RabbitMQ counts only ready messages.
     )
 
 
 def _with_dead_letters(
-    topic: str, own: QueueSettings, definition: Definition, arguments: Mapping[str, Any] | None
+    topic: str, own_settings: QueueSettings, definition: Definition, arguments: Mapping[str, Any] | None
 ) -> QueueSettings:
     key = definition.get(DEAD_LETTER_KEY, "")
     exchange = definition.get(DEAD_LETTER_EXCHANGE)
-    parking = own if exchange is None else replace(own, at_end="park", at_expiry="park", at_overflow="park")
-    if own.has_dead_letters:  # The group's own destination wins, and also gets the messages that the policy removes.
-        has_own_key = own.dead_letter_routing_key or "x-dead-letter-routing-key" in (arguments or ())
-        return parking if has_own_key or own.dead_letter_topic else replace(parking, dead_letter_routing_key=key)
+    parking = (
+        own_settings if exchange is None else replace(own_settings, at_end="park", at_expiry="park", at_overflow="park")
+    )
+    if (
+        own_settings.has_dead_letters
+    ):  # The group's own destination wins, and also gets the messages that the policy removes.
+        has_own_key = own_settings.dead_letter_routing_key or "x-dead-letter-routing-key" in (arguments or ())
+        return (
+            parking if has_own_key or own_settings.dead_letter_topic else replace(parking, dead_letter_routing_key=key)
+        )
     if exchange is None:
-        return own
+        return own_settings
     parking = replace(parking, dead_letter_remove=True)
     if exchange not in ("", DEFAULT_EXCHANGE) or arguments is not None:
         exchange = sibling_name(topic, exchange or DEFAULT_EXCHANGE)
         return replace(parking, dead_letter_exchange=exchange, dead_letter_routing_key=key)
     # Only the AMQP listener has a default exchange. It would route to the queue that the key names.
     destination = sibling_name(topic, key)
-    return own if destination == topic else replace(parking, dead_letter_topic=destination)
+    return own_settings if destination == topic else replace(parking, dead_letter_topic=destination)

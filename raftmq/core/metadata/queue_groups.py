@@ -112,9 +112,9 @@ def set_group(image: MetadataImage, request: SetQueueGroup) -> list[QueueGroupSe
     """
     check_group_name(request.name)
     topic_id = _topic_id(image, request.topic)
-    known = find(image, topic_id, request.name)
-    version = 0 if known is None else known.version
-    if known is not None and request.only_new:
+    existing_group = find(image, topic_id, request.name)
+    version = 0 if existing_group is None else existing_group.version
+    if existing_group is not None and request.only_new:
         return []
     if request.expected_version not in (0, version):
         raise UnexpectedVersion(
@@ -124,16 +124,16 @@ def set_group(image: MetadataImage, request: SetQueueGroup) -> list[QueueGroupSe
             metadata={"version": str(version)},
         )
     check_settings(request.settings)
-    if known is not None:
-        _check_unalterable(known.settings, request.settings)
+    if existing_group is not None:
+        _check_unalterable(existing_group.settings, request.settings)
     elif len(image.queue_groups_of(topic_id)) >= GROUPS_OF_TOPIC_MAX:
         raise PreconditionFailed(
             f"the topic has reached the limit of {GROUPS_OF_TOPIC_MAX} queue groups", field="group"
         )
     _check_dead_letters(image, request)
-    if known is not None and known.own_settings == request.settings:
+    if existing_group is not None and existing_group.own_settings == request.settings:
         return []
-    number = image.next_queue_group_id if known is None else known.id
+    number = image.next_queue_group_id if existing_group is None else existing_group.id
     return [QueueGroupSet(number, topic_id, request.name, request.settings)]
 
 
@@ -161,10 +161,10 @@ def first_groups(image: MetadataImage, topic: str, groups: Sequence[tuple[str, Q
 
 def delete_group(image: MetadataImage, topic: str, name: str) -> list[QueueGroupDeleted]:
     """Delete a queue group. Raises UnknownTopic or UnknownQueueGroup."""
-    known = find(image, _topic_id(image, topic), name)
-    if known is None:
+    existing_group = find(image, _topic_id(image, topic), name)
+    if existing_group is None:
         raise UnknownQueueGroup(f"topic {topic} has no queue group {name[:249]!r}", field="group")
-    return [QueueGroupDeleted(known.id)]
+    return [QueueGroupDeleted(existing_group.id)]
 
 
 def _topic_id(image: MetadataImage, name: str) -> int:
@@ -276,22 +276,24 @@ def _check_unalterable(present: QueueSettings, wanted: QueueSettings) -> None:
 
 def replay_queue_group(image: MetadataImage, event: QueueGroupEvent) -> MetadataImage:
     """Apply a queue group event and return the new metadata. Raises PoisonEntry if the event is inconsistent."""
-    known = image.queue_groups.get(event.id)
+    existing_group = image.queue_groups.get(event.id)
     next_id = image.next_queue_group_id
     if isinstance(event, QueueGroupDeleted):
-        index = _indexed(image, present(known, event), is_gone=True)
+        index = _indexed(image, present(existing_group, event), is_gone=True)
         return replace(image, queue_groups=without(image.queue_groups, [event.id]), queue_groups_by_topic=index)
     if isinstance(event, QueueGroupOverridden):
-        known = present(known, event)
-        overridden = None if event.settings == known.own_settings else known.own_settings
-        group = replace(known, settings=event.settings, overridden=overridden, version=known.version + 1)
-    elif known is None:
+        existing_group = present(existing_group, event)
+        overridden = None if event.settings == existing_group.own_settings else existing_group.own_settings
+        group = replace(
+            existing_group, settings=event.settings, overridden=overridden, version=existing_group.version + 1
+        )
+    elif existing_group is None:
         fits(event.id == next_id, event)
         next_id += 1
         group = QueueGroupRecord(event.id, event.topic_id, event.name, event.settings, added_from=image.next_group_id)
     else:
-        fits((known.topic_id, known.name) == (event.topic_id, event.name), event)
-        group = replace(known, settings=event.settings, overridden=None, version=known.version + 1)
+        fits((existing_group.topic_id, existing_group.name) == (event.topic_id, event.name), event)
+        group = replace(existing_group, settings=event.settings, overridden=None, version=existing_group.version + 1)
     return replace(
         image,
         queue_groups=with_changes(image.queue_groups, {event.id: group}),
@@ -304,7 +306,7 @@ def _indexed(
     image: MetadataImage, group: QueueGroupRecord, *, is_gone: bool = False
 ) -> Mapping[int, tuple[QueueGroupRecord, ...]]:
     """Return the index of queue groups by topic, with `group` updated or removed."""
-    groups = {known.id: known for known in image.queue_groups_of(group.topic_id)} | {group.id: group}
+    groups = {sibling.id: sibling for sibling in image.queue_groups_of(group.topic_id)} | {group.id: group}
     if is_gone:
         del groups[group.id]
     if not groups:

@@ -81,8 +81,8 @@ def _started(image: MetadataImage, topic: TopicRecord, factor: int, wall_ms: int
 
 def moves_left(image: MetadataImage, operation: OperationRecord) -> int:
     """Return how many replicas are still to be added or removed."""
-    found = image.partition(operation.group)
-    return 0 if found is None else _difference(found[0], operation.replication_factor)
+    topic_and_partition = image.partition(operation.group)
+    return 0 if topic_and_partition is None else _difference(topic_and_partition[0], operation.replication_factor)
 
 
 def _difference(topic: TopicRecord, factor: int) -> int:
@@ -108,11 +108,11 @@ def moves_to_begin(
     is_wanted: Callable[[GroupId], bool] = lambda group: True,
 ) -> Iterator[MoveBegun]:
     """Yield the moves that the operation has not started yet. A partition that cannot change now is skipped."""
-    found = image.partition(operation.group)
+    topic_and_partition = image.partition(operation.group)
     factor = operation.replication_factor
     nodes = _candidates(image)
     loads = dict(image.loads)
-    partitions = () if found is None else found[0].partitions
+    partitions = () if topic_and_partition is None else topic_and_partition[0].partitions
     leaders = Counter(partition.replicas_after[0] for partition in partitions)
     for partition in partitions:
         if partition.move is not None or len(partition.replicas) == factor or not is_wanted(partition.group):
@@ -127,11 +127,11 @@ def find_awaited_nodes(image: MetadataImage, operation: OperationRecord, in_sync
     """Return the nodes whose return may let the operation start its remaining moves: those with a replica that is down
     or out of sync, and for a higher factor all that are down.
     """
-    found = image.partition(operation.group)
+    topic_and_partition = image.partition(operation.group)
     factor = operation.replication_factor
     down = {node.id.node for node in image.nodes.values() if node.fenced and not node.leaving}
     awaited: set[NodeId] = set()
-    for partition in () if found is None else found[0].partitions:
+    for partition in () if topic_and_partition is None else topic_and_partition[0].partitions:
         if len(partition.replicas) != factor:
             nodes = {replica.node for replica in taken(partition.replicas)}
             awaited |= nodes.difference(in_sync.get(partition.group) or nodes)
@@ -165,14 +165,14 @@ def _resized(
             return ()
         replicas.append(added)
         loads[added.node] = Load(loads.get(added.node, Load()).replicas + 1)
-    known = {node.id: node for node in nodes}
+    nodes_by_id = {node.id: node for node in nodes}
     if len(replicas) > factor:
-        replicas = [replica for replica in replicas if replica in known and replica.node in in_sync]
-    if live := [replica for replica in replicas if replica in known and not known[replica].fenced]:
+        replicas = [replica for replica in replicas if replica in nodes_by_id and replica.node in in_sync]
+    if live := [replica for replica in replicas if replica in nodes_by_id and not nodes_by_id[replica].fenced]:
         leader = min(live, key=lambda replica: leaders.get(replica, 0) - (replica == partition.replicas[0]))
         replicas.sort(key=lambda replica: replica != leader)
     while len(replicas) > factor:
-        removed = _least_useful(replicas, known, loads)
+        removed = _least_useful(replicas, nodes_by_id, loads)
         replicas.remove(removed)
         loads[removed.node] = Load(loads.get(removed.node, Load()).replicas - 1)
     return tuple(replicas) if len(replicas) == factor else ()

@@ -72,7 +72,11 @@ def share_group(image: MetadataImage, name: str) -> ShareGroupSet:
 def queue_groups_of(image: MetadataImage, group: ShareGroupSet) -> dict[str, QueueGroupRecord]:
     """Return the queue groups that make up a share group, keyed by the names of their topics."""
     topics = (image.topics[name] for name in group.topics if name in image.topics)
-    return {topic.name: found for topic in topics if (found := queue_groups.find(image, topic.topic_id, group.name))}
+    return {
+        topic.name: queue_group
+        for topic in topics
+        if (queue_group := queue_groups.find(image, topic.topic_id, group.name))
+    }
 
 
 def with_kinds(image: MetadataImage) -> MetadataImage:
@@ -82,10 +86,16 @@ def with_kinds(image: MetadataImage) -> MetadataImage:
     Replay depends on this rule, so never change it.
     """
     for _, group in sorted(image.share_groups.items()):
-        for known in queue_groups_of(image, group).values():
-            own = known.own_settings
-            if own.deliveries_max and not own.attempts_max and not queue_groups.has_power_over_topic(own):
-                event = QueueGroupSet(known.id, known.topic_id, known.name, replace(own, kind="share"))
+        for queue_group in queue_groups_of(image, group).values():
+            own_settings = queue_group.own_settings
+            if (
+                own_settings.deliveries_max
+                and not own_settings.attempts_max
+                and not queue_groups.has_power_over_topic(own_settings)
+            ):
+                event = QueueGroupSet(
+                    queue_group.id, queue_group.topic_id, queue_group.name, replace(own_settings, kind="share")
+                )
                 image = queue_groups.replay_queue_group(image, event)
     return image
 
@@ -100,19 +110,19 @@ def set_share_group(
     PreconditionFailed at a limit, and the errors of ``queue_groups.set_group``.
     """
     queue_groups.check_group_name(group.name)
-    known = share_group(image, group.name)
+    existing_group = share_group(image, group.name)
     created = [
         event for new in new_queue_groups for event in queue_groups.set_group(image, replace(new, only_new=True))
     ]
-    if known != expected or len(created) < len(new_queue_groups):
+    if existing_group != expected or len(created) < len(new_queue_groups):
         raise UnexpectedVersion(f"another request has changed share group {group.name}: try again", field="group")
     if len(group.topics) > TOPICS_MAX:
         raise PreconditionFailed(f"a share group can have at most {TOPICS_MAX} topics", field="topics")
-    if known.is_blank and not group.is_blank and len(image.share_groups) >= SHARE_GROUPS_MAX:
+    if existing_group.is_blank and not group.is_blank and len(image.share_groups) >= SHARE_GROUPS_MAX:
         raise PreconditionFailed(
             f"the cluster has reached the limit of {SHARE_GROUPS_MAX} share groups: delete some first", field="group"
         )
     numbered = [replace(event, id=event.id + position) for position, event in enumerate(created)]
-    ended = () if group.exists else queue_groups_of(image, known).values()
-    deleted = [QueueGroupDeleted(one.id) for one in ended if one.settings.is_share]
-    return [*numbered, *deleted, *([] if group == known else [group])]
+    ended = () if group.exists else queue_groups_of(image, existing_group).values()
+    deleted = [QueueGroupDeleted(queue_group.id) for queue_group in ended if queue_group.settings.is_share]
+    return [*numbered, *deleted, *([] if group == existing_group else [group])]

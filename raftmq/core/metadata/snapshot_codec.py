@@ -196,7 +196,7 @@ def _topic_changes(before: Mapping[str, TopicRecord], after: Mapping[str, TopicR
 
 def _exchange_changes(before: Mapping[str, ExchangeRecord], after: Mapping[str, ExchangeRecord]) -> Iterator[Change]:
     for name in changed_keys(before, after):
-        old, new = (Bindings(each[name].bindings if name in each else ()) for each in (before, after))
+        old, new = (Bindings(exchanges[name].bindings if name in exchanges else ()) for exchanges in (before, after))
         row = None
         if name in after:
             row = _encode(rows_pb2.MetadataExchangeRow, after[name], omit="bindings", next_position=new.next_position)
@@ -227,7 +227,7 @@ def _user_changes(before: Users, after: Users) -> Iterator[Change]:
 
 def _rule_changes(before: Rules, after: Rules) -> Iterator[Change]:
     for user in changed_keys(before, after):
-        old, new = (each[user].by_name if user in each else {} for each in (before, after))
+        old, new = (rules[user].by_name if user in rules else {} for rules in (before, after))
         for resource, name in changed_keys(old, new):
             rule = new.get((resource, name))
             key = Table.RULE.key(user, "\0", chr(resource), name)

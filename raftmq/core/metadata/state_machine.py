@@ -38,12 +38,12 @@ class MetadataMachine(StateMachine):
         return self.image.cluster_version >= METADATA_SNAPSHOTS
 
     def _restore(self, stored: Iterable[tuple[StateKind, bytes, bytes]]) -> None:
-        found = list(stored)
-        if not found:
+        rows = list(stored)
+        if not rows:
             return
-        if any(kind is not StateKind.METADATA for kind, _, _ in found):
+        if any(kind is not StateKind.METADATA for kind, _, _ in rows):
             raise ValueError("the stored cluster metadata is corrupt: it contains a key of another state machine")
-        self.image, applied = snapshot_codec.decode((key, value) for _, key, value in found)
+        self.image, applied = snapshot_codec.decode((key, value) for _, key, value in rows)
         self.applied_index = LogIndex(applied.applied_index)
         self.raft_start = LogIndex(applied.raft_start)
         self.log_tick, self.wall_ms = applied.log_tick, WallMs(applied.wall_ms)

@@ -145,12 +145,16 @@ class Users:
 
     def version(self, name: str) -> int:
         """Return the user's version, or 0 if there is no such user."""
-        found = self.by_name.get(name)
-        return 0 if found is None else found.version
+        user = self.by_name.get(name)
+        return 0 if user is None else user.version
 
     def verifier(self, name: str, mechanism: str) -> Verifier | None:
-        found = self.by_name.get(name)
-        return next((one for one in found.verifiers if one.mechanism == mechanism), None) if found is not None else None
+        user = self.by_name.get(name)
+        return (
+            next((verifier for verifier in user.verifiers if verifier.mechanism == mechanism), None)
+            if user is not None
+            else None
+        )
 
     def has_ended(self, name: str, expires_s: int) -> bool:
         """Return whether the user has logged out of the login session that is identified by this expiry time."""
@@ -207,12 +211,12 @@ def set_user(
     """
     check_name(name, "name")
     _check(verifiers)
-    known = image.users.by_name.get(name)
-    if known is not None and known.verifiers == verifiers:
+    existing_user = image.users.by_name.get(name)
+    if existing_user is not None and existing_user.verifiers == verifiers:
         return []  # salts are random, so this is a retry of the same request
-    if is_known and known is None:
+    if is_known and existing_user is None:
         raise NotFound(f"there is no user {name} with a password", field="name")
-    if not is_known and known is not None:
+    if not is_known and existing_user is not None:
         raise AlreadyExists(f"there is a user {name} already", field="name")
     return _user_set(image, name, verifiers, secret)
 

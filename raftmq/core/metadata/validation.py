@@ -32,10 +32,10 @@ def fits(condition: bool, event: object) -> None:
         raise PoisonEntry(f"the event contradicts the current cluster metadata: {event}")
 
 
-def present(found: ValueT | None, event: object) -> ValueT:
+def present(value: ValueT | None, event: object) -> ValueT:
     """Return the object that `event` refers to, or raise PoisonEntry if the lookup found none."""
-    fits(found is not None, event)
-    return cast(ValueT, found)
+    fits(value is not None, event)
+    return cast(ValueT, value)
 
 
 def check_name(name: str, field: str = "name", of: str = TOPIC) -> None:

@@ -36,7 +36,9 @@ def delete_virtual_host(image: MetadataImage, name: str, *, force: bool) -> list
             "first, or force the deletion",
             field="name",
         )
-    policies = [PolicyDeleted(name, one.name, one.is_operator) for one in image.ranked_policies.get(vhost.prefix, ())]
+    policies = [
+        PolicyDeleted(name, policy.name, policy.is_operator) for policy in image.ranked_policies.get(vhost.prefix, ())
+    ]
     return [
         *map(ExchangeDeleted, exchanges),
         *map(TopicDeleted, topics),

@@ -54,13 +54,15 @@ VirtualHosts = Mapping[str, VirtualHostCreated]
 def replay_virtual_host(image: MetadataImage, event: VirtualHostEvent) -> MetadataImage:
     """Apply an event and return the new metadata."""
     prefix = VirtualHost(event.name).prefix
-    known = image.virtual_hosts
+    virtual_hosts = image.virtual_hosts
     settings = image.virtual_host_settings
     if isinstance(event, VirtualHostCreated):
-        return replace(image, virtual_hosts=with_changes(known, {prefix: event}))
+        return replace(image, virtual_hosts=with_changes(virtual_hosts, {prefix: event}))
     if isinstance(event, VirtualHostAltered):
         return replace(image, virtual_host_settings=with_changes(settings, {prefix: event}))
-    return replace(image, virtual_hosts=without(known, [prefix]), virtual_host_settings=without(settings, [prefix]))
+    return replace(
+        image, virtual_hosts=without(virtual_hosts, [prefix]), virtual_host_settings=without(settings, [prefix])
+    )
 
 
 def find(image: MetadataImage, name: str) -> VirtualHost | None:

@@ -79,14 +79,14 @@ class _MessageIds(ABC):
 
         Raises InvalidArgument if the id belongs to a different batch, because reporting a duplicate would lose records.
         """
-        known = self.original(batch.message_id, log_tick)
-        if known is not None and (known.count, known.crc) != (batch.count, batch.crc):
+        earlier = self.original(batch.message_id, log_tick)
+        if earlier is not None and (earlier.count, earlier.crc) != (batch.count, batch.crc):
             raise InvalidArgument(
-                f"message id {batch.message_id!r} was already used for a different batch: that one had {known.count} "
-                f"records with CRC-32C {known.crc:#010x}, and this one has {batch.count} with {batch.crc:#010x}",
+                f"message id {batch.message_id!r} was already used for a different batch: that one had {earlier.count} "
+                f"records with CRC-32C {earlier.crc:#010x}, and this one has {batch.count} with {batch.crc:#010x}",
                 field="message_id",
             )
-        return known
+        return earlier
 
 
 _UNPAGED_ID_BYTES = 450
@@ -134,14 +134,18 @@ class MessageIdTable(_MessageIds):
         """Return the newest deduplication entry for this message id. The caller must check whether it is still in the
         deduplication window.
         """
-        known = self._batches.get(message_id)
-        if known is None and (found := self.pages.find(message_id)) is not None and found[0] >= self.floor:
-            return NamedBatch(found[0], message_id, *found[1])
-        return known
+        cached_batch = self._batches.get(message_id)
+        if (
+            cached_batch is None
+            and (page_entry := self.pages.find(message_id)) is not None
+            and page_entry[0] >= self.floor
+        ):
+            return NamedBatch(page_entry[0], message_id, *page_entry[1])
+        return cached_batch
 
     def original(self, message_id: str, log_tick: int) -> NamedBatch | None:
-        known = self.get(message_id)
-        return known if known is not None and self._counts(known, log_tick) and not self.is_purged(known) else None
+        batch = self.get(message_id)
+        return batch if batch is not None and self._counts(batch, log_tick) and not self.is_purged(batch) else None
 
     def is_purged(self, batch: NamedBatch) -> bool:
         """Return whether this deduplication entry is for a single message that a queue purge removed, so that its
@@ -247,9 +251,9 @@ class MessageIdOverlay(_MessageIds):
         return self._table.window if self._window is None else self._window
 
     def original(self, message_id: str, log_tick: int) -> NamedBatch | None:
-        known = self._batches.get(message_id) or self._table.get(message_id)
-        is_known = known is not None and self._counts(known, log_tick) and not self._table.is_purged(known)
-        return known if is_known else None
+        batch = self._batches.get(message_id) or self._table.get(message_id)
+        is_known = batch is not None and self._counts(batch, log_tick) and not self._table.is_purged(batch)
+        return batch if is_known else None
 
     def note(self, batch: SentBatch, placement: LogPosition) -> None:
         """Remember the message id of a newly proposed batch and its log position, so that a retry is recognized."""
@@ -261,7 +265,7 @@ class MessageIdOverlay(_MessageIds):
 
     def _note_named(self, named: Sequence[NamedBatch], index: LogIndex) -> None:
         self._note(index, *named)
-        self._batches.update((one.message_id, one) for one in named)
+        self._batches.update((batch.message_id, batch) for batch in named)
         self._next = named[-1].number + 1
 
     def note_window(self, window: Window, index: LogIndex, log_tick: int) -> None:
@@ -289,7 +293,7 @@ class MessageIdOverlay(_MessageIds):
 
     def _note(self, index: LogIndex, *noted: NamedBatch | Window) -> None:
         assert not self._noted or self._noted[-1][0] < index, "entries are noted in log order"
-        self._noted.extend((index, one) for one in noted)
+        self._noted.extend((index, batch) for batch in noted)
 
     def _counts(self, batch: NamedBatch, log_tick: int) -> bool:
         window = self.window

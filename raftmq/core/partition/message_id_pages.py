@@ -87,12 +87,12 @@ class _Index:
         at = bucket.rfind(mark)
         if at < 0:
             return ()
-        found: list[int] = []
+        page_numbers: list[int] = []
         while at >= 0:
             if at % _SLOT == _PAGE_NUMBER:
-                found.append(int.from_bytes(bucket[at - _PAGE_NUMBER : at], "big"))
+                page_numbers.append(int.from_bytes(bucket[at - _PAGE_NUMBER : at], "big"))
             at = bucket.rfind(mark, 0, at + _MARK - 1)
-        return found
+        return page_numbers
 
     def _buckets_of(self, digests: bytes) -> Iterator[bytearray]:
         numbers = struct.unpack(">" + "H14x" * (len(digests) // _DIGEST), digests)

@@ -258,7 +258,7 @@ def decide(state: ProducerState | None, batch: SentBatch) -> Decision:
     else:
         # A lower sequence proves nothing here: it may precede the point at which the producer resumed.
         remembered, _ = _of_epoch(state, batch.producer_epoch)
-        is_repeated = any(known.first_sequence == batch.first_sequence for known in remembered)
+        is_repeated = any(earlier.first_sequence == batch.first_sequence for earlier in remembered)
     if not is_repeated:
         raise OutOfOrderSequence(
             f"expected sequence {expected} from producer {batch.producer_id}, but got {batch.first_sequence}",
@@ -367,13 +367,13 @@ def needs_marker(state: ProducerState | None, epoch: int, *, is_new_epoch: bool,
 def _duplicate(state: ProducerState, batch: SentBatch) -> Duplicate:
     """Find the original of a batch whose sequence was used before. Raises InvalidArgument if the two differ."""
     where = "batch.header.first_sequence"
-    for known in reversed(state.batches):
-        if known.first_sequence == batch.first_sequence:
-            if (known.count, known.crc) == (batch.count, batch.crc):
-                return Duplicate(known)
+    for earlier in reversed(state.batches):
+        if earlier.first_sequence == batch.first_sequence:
+            if (earlier.count, earlier.crc) == (batch.count, batch.crc):
+                return Duplicate(earlier)
             raise InvalidArgument(
                 f"sequence {batch.first_sequence} of producer {batch.producer_id} was already used for a different "
-                f"batch, which had {known.count} records with CRC-32C {known.crc:#010x}",
+                f"batch, which had {earlier.count} records with CRC-32C {earlier.crc:#010x}",
                 field=where,
             )
     if batch.first_sequence + batch.count <= state.batches[0].first_sequence:
@@ -423,8 +423,8 @@ class ProducerTable:
     def memory_bytes(self) -> int:
         """An estimate, which takes the least recently used of the unpacked producers as typical of them."""
         oldest = next(iter(self._states.values()), None)
-        each = 0 if oldest is None else _PRODUCER_BYTES + _BATCH_BYTES * len(oldest.batches)
-        return len(self._states) * each + len(self._packed) * _PACKED_BYTES + self._packed_bytes
+        state_bytes = 0 if oldest is None else _PRODUCER_BYTES + _BATCH_BYTES * len(oldest.batches)
+        return len(self._states) * state_bytes + len(self._packed) * _PACKED_BYTES + self._packed_bytes
 
     @property
     def has_open_transaction(self) -> bool:
@@ -462,9 +462,17 @@ class ProducerTable:
         """Return up to `most` producers with an id above `after`, in order of id."""
         listed = self._listed or sorted(chain(self._packed, self._states))
         later = groupby(map(listed.__getitem__, range(bisect_right(listed, after), len(listed))))
-        ids = list(islice((one for one, _ in later if one in self._packed or one in self._states), most))
+        ids = list(
+            islice(
+                (producer_id for producer_id, _ in later if producer_id in self._packed or producer_id in self._states),
+                most,
+            )
+        )
         self._listed = listed if len(ids) == most else []
-        return [(one, self._states.get(one) or ProducerState.decode(self._packed[one])) for one in ids]
+        return [
+            (producer_id, self._states.get(producer_id) or ProducerState.decode(self._packed[producer_id]))
+            for producer_id in ids
+        ]
 
     def is_expired(self, state: ProducerState, log_tick: int) -> bool:
         """Return whether the producer has expired. It never does during an open transaction, because the commit or
@@ -535,7 +543,9 @@ class ProducerTable:
 
     def _unpacked_ticks(self) -> Iterator[tuple[ProducerId, int]]:
         """Yield the unpacked producers that may expire, each with the log tick of its last batch, oldest first."""
-        return ((one, state.log_tick) for one, state in self._states.items() if state.transaction is None)
+        return (
+            (producer_id, state.log_tick) for producer_id, state in self._states.items() if state.transaction is None
+        )
 
     def _put_packed(self, producer_id: ProducerId, row: bytes) -> None:
         self._packed[producer_id] = row

@@ -269,8 +269,10 @@ class PartitionMachine(StateMachine):
             key = _MESSAGE_ID_KEY.pack(number)
             rows.append((StateKind.MESSAGE_ID, key, None if batch is None else batch.encode()))
         self._dirty_ids.clear()
-        for marker, one in sorted(self._dirty_aborted.items(), key=lambda item: item[0]):
-            rows.append((StateKind.ABORTED, _OFFSET_KEY.pack(marker), None if one is None else one.encode()))
+        for marker, transaction in sorted(self._dirty_aborted.items(), key=lambda item: item[0]):
+            rows.append(
+                (StateKind.ABORTED, _OFFSET_KEY.pack(marker), None if transaction is None else transaction.encode())
+            )
         self._dirty_aborted.clear()
         rows += self.message_ids.pages.take_rows()
         if self.manifest.changed:
@@ -289,7 +291,10 @@ class PartitionMachine(StateMachine):
             self._applied_row(),
             *((StateKind.PRODUCER, _PRODUCER_KEY.pack(number), state.encode()) for number, state in states),
             *((StateKind.MESSAGE_ID, _MESSAGE_ID_KEY.pack(named.number), named.encode()) for named in self.message_ids),
-            *((StateKind.ABORTED, _OFFSET_KEY.pack(one.marker), one.encode()) for one in self.transactions),
+            *(
+                (StateKind.ABORTED, _OFFSET_KEY.pack(transaction.marker), transaction.encode())
+                for transaction in self.transactions
+            ),
             *self.message_ids.pages.rows(),
             *((StateKind.REMOTE_SEGMENT, key, row) for key, row in self.manifest.rows()),
             *([(StateKind.MIRROR_COMPARISON, b"", self.comparison)] if self.comparison else []),

@@ -117,12 +117,18 @@ class AbortedHistory:
 
     def steps(self, first: Offset, wanted: Offset, most: int) -> list[Offset]:
         """Return offsets that cut the range from `first` to `wanted` into parts in which `most` transactions ended."""
-        return [one.marker for one in self._aborted[self._position(first) + most : self._position(wanted) : most]]
+        return [
+            transaction.marker
+            for transaction in self._aborted[self._position(first) + most : self._position(wanted) : most]
+        ]
 
     def between(self, first: Offset, end: Offset) -> list[Aborted]:
         """Return the transactions that may have records in [first, end), sorted by first offset."""
-        found = self._aborted[self._position(first) : bisect_left(self._floors, end)]
-        return sorted((one for one in found if one.first_offset < end), key=attrgetter("first_offset"))
+        candidates = self._aborted[self._position(first) : bisect_left(self._floors, end)]
+        return sorted(
+            (transaction for transaction in candidates if transaction.first_offset < end),
+            key=attrgetter("first_offset"),
+        )
 
     def _position(self, offset: Offset) -> int:
         """Return the position of the first transaction that did not end before `offset`."""
@@ -138,8 +144,8 @@ class BatchFilter:
 
     def __init__(self, aborted: Iterable[Aborted]) -> None:
         self._by_producer: dict[int, list[Aborted]] = {}
-        for one in aborted:
-            self._by_producer.setdefault(one.producer_id, []).append(one)
+        for transaction in aborted:
+            self._by_producer.setdefault(transaction.producer_id, []).append(transaction)
 
     def is_seen(self, batch: StoredHeader) -> bool:
         return self.passes(types_pb2.BatchHeader.FromString(batch.header), batch.base_offset)

@@ -127,9 +127,9 @@ class LogTerms:
             at = LogIndex(self._firsts[run] - 1)
             run -= 1
         at = LogIndex(max(at, self.start - 1))
-        found = self.term_at(at)
-        assert found is not None
-        return at, found
+        hint_term = self.term_at(at)
+        assert hint_term is not None
+        return at, hint_term
 
 
 @dataclass(slots=True)

@@ -406,10 +406,10 @@ class ProgressTracker:
     def membership_changed(self) -> None:
         """Track the current members. New ones are probed at the end of the log, and reply with where to continue."""
         core = self._core
-        known = self._progress
+        previous = self._progress
         self._admissions += 1  # on the first call, all members get admission number 0
         self._progress = {
-            member: known.get(member)
+            member: previous.get(member)
             or Progress(core.config, LogIndex(core.log.last + 1), core.now, self._times, admission=self._admissions)
             for member in core.others(core.membership.all)
         }
@@ -574,14 +574,14 @@ class ProgressTracker:
         """Stop waiting for overdue replies from followers, and return whether there may be an AppendEntries to send."""
         self._adapt_times()
         core = self._core
-        found = False
+        has_retried = False
         for member, progress in self.items():
             if self._holds_back(member, progress):
                 continue
-            found |= progress.retry(core.commit_index, core.now)
+            has_retried |= progress.retry(core.commit_index, core.now)
             if progress.snapshot_due:
                 self._order_snapshot(member, progress)
-        return found
+        return has_retried
 
     def _holds_back(self, member: ReplicaId, progress: Progress) -> bool:
         """Decide whether retransmissions to `member` must wait, and until when."""

@@ -60,9 +60,9 @@ def _must_yield_to(rival: RequestVote, core: Core) -> bool:
     for themselves, and repeat that a timeout later. With this rule, only one of the voters that hear each other
     continues. Yielding is always safe, and a timer runs in case the rival does not win.
     """
-    ours = core.term + 1, core.log.last_term, core.log.last
-    theirs = rival.term, rival.last_term, rival.last_index
-    return theirs > ours or (theirs == ours and rival.source < core.me)
+    own_rank = core.term + 1, core.log.last_term, core.log.last
+    rival_rank = rival.term, rival.last_term, rival.last_index
+    return rival_rank > own_rank or (rival_rank == own_rank and rival.source < core.me)
 
 
 def knows_live_leader(core: Core) -> bool:

@@ -100,14 +100,14 @@ def check_keys(batch: types_pb2.RecordBatch | Sequence[types_pb2.Record], field:
     if the batch cannot be decoded.
     """
     if isinstance(batch, types_pb2.RecordBatch):
-        found = first_without_key(batch.header, batch.records)
+        keyless_position = first_without_key(batch.header, batch.records)
     else:
-        found = next((position for position, record in enumerate(batch) if not record.HasField("key")), None)
-    if found is not None:
+        keyless_position = next((position for position, record in enumerate(batch) if not record.HasField("key")), None)
+    if keyless_position is not None:
         raise KeyRequired(
-            f"record {found} has no key, but a compacted topic requires one",
-            field=f"{field}[{found}].key",
-            metadata={"position": str(found)},
+            f"record {keyless_position} has no key, but a compacted topic requires one",
+            field=f"{field}[{keyless_position}].key",
+            metadata={"position": str(keyless_position)},
         )
 
 

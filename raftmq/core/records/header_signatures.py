@@ -61,8 +61,8 @@ class Seals:
 
     def has_signed(self, name: str, record: types_pb2.Record) -> bool:
         """Return whether the record's seal `name` was made with this cluster's secret."""
-        found = [header.value for header in record.headers if header.name == name]
-        return bool(found and self.secret) and hmac.compare_digest(found[-1], self.sign(name, record))
+        signatures = [header.value for header in record.headers if header.name == name]
+        return bool(signatures and self.secret) and hmac.compare_digest(signatures[-1], self.sign(name, record))
 
     def sign(self, name: str, record: types_pb2.Record) -> bytes:
         return hmac.digest(self.secret, _content(name, record), "sha256").hex()[:_DIGITS].encode()
@@ -81,8 +81,10 @@ def replace_seal(name: str, record: types_pb2.Record, value: bytes) -> None:
 
 def is_altered_copy(record: types_pb2.Record) -> bool:
     """Return whether a record has the checksum of an SQS message, but not that message's content."""
-    found = [one.value for one in record.headers if one.name == SQS_SEAL and one.value.startswith(_CHECKSUM)]
-    return bool(found) and found[-1] != _checksum(record)
+    checksums = [
+        header.value for header in record.headers if header.name == SQS_SEAL and header.value.startswith(_CHECKSUM)
+    ]
+    return bool(checksums) and checksums[-1] != _checksum(record)
 
 
 def _checksum(record: types_pb2.Record) -> bytes:

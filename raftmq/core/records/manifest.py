@@ -86,11 +86,11 @@ class RemoteSegment:
 
     def checked(self) -> RemoteSegment:
         """Return this row. Raises ValueError if its fields contradict each other."""
-        ends = [self.first_offset, *(at for one in self.hidden for at in (one.first, one.end)), self.next_offset]
+        ends = [self.first_offset, *(at for span in self.hidden for at in (span.first, span.end)), self.next_offset]
         if not (
             0 < self.first_index <= self.last_index
             and ends == sorted(ends)
-            and all(0 < one.records <= one.end - one.first for one in self.hidden)
+            and all(0 < span.records <= span.end - span.first for span in self.hidden)
             and self.first_wall_ms <= self.last_wall_ms
             and self.record_bytes <= self.size < self.object_bytes < 2**32
             and self.blocks > 0
@@ -153,8 +153,8 @@ class Manifest:
         return [RemoteSegment.decode(row) for row in self._rows[first:end]]
 
     def holding(self, offset: int) -> RemoteSegment | None:
-        found = next(self.after_offset(offset), None)
-        return found if found is not None and found.first_offset <= offset else None
+        segment = next(self.after_offset(offset), None)
+        return segment if segment is not None and segment.first_offset <= offset else None
 
     def first_since(self, wall_ms: int) -> RemoteSegment | None:
         """Return the first segment with an entry that was appended at `wall_ms` or later."""

@@ -21,15 +21,15 @@ def compress(raw: bytes, level: int) -> bytes:
 
 
 def declared(frame: bytes) -> tuple[int, int, int | None]:
-    found = zstd.get_frame_info(frame)
+    frame_info = zstd.get_frame_info(frame)
     if frame[:4] != _MAGIC:
         raise Error("a skippable frame has no content")
     if frame[4] & _SINGLE_SEGMENT:
-        window = found.decompressed_size or 0
+        window = frame_info.decompressed_size or 0
     else:
         exponent, mantissa = divmod(frame[5], 8)
         window = (8 + mantissa) << (7 + exponent)
-    return found.dictionary_id, window, found.decompressed_size
+    return frame_info.dictionary_id, window, frame_info.decompressed_size
 
 
 def framing(frame: bytes) -> tuple[int, bool]:

@@ -14,8 +14,12 @@ def compress(raw: bytes, level: int) -> bytes:
 
 def declared(frame: bytes) -> tuple[int, int, int | None]:
     """Return the dictionary id, the window size and the uncompressed size, if any, in a frame's header."""
-    found = zstandard.get_frame_parameters(frame)
-    return found.dict_id, found.window_size, None if found.content_size in _SIZE_UNKNOWN else found.content_size
+    parameters = zstandard.get_frame_parameters(frame)
+    return (
+        parameters.dict_id,
+        parameters.window_size,
+        None if parameters.content_size in _SIZE_UNKNOWN else parameters.content_size,
+    )
 
 
 def framing(frame: bytes) -> tuple[int, bool]:

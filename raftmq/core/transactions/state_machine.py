@@ -66,8 +66,8 @@ class TransactionsMachine(StateMachine):
         self._taken_index = self.applied_index
         taken: list[StateRow] = [self._applied_row()]
         for name, key in sorted((name, name.encode()) for name in self._dirty):
-            known = self.transactions.get(name)
-            taken.append((StateKind.TRANSACTION, key, None if known is None else _encode(known)))
+            current = self.transactions.get(name)
+            taken.append((StateKind.TRANSACTION, key, None if current is None else _encode(current)))
         self._dirty.clear()
         return taken
 
@@ -75,8 +75,8 @@ class TransactionsMachine(StateMachine):
         """Return the whole state as key-value pairs for storage, sorted by (kind, key). ``restore`` rebuilds exactly
         this state from them.
         """
-        rows = sorted((name.encode(), known) for name, known in self.transactions.items())
-        return [self._applied_row(), *((StateKind.TRANSACTION, key, _encode(known)) for key, known in rows)]
+        rows = sorted((name.encode(), stored) for name, stored in self.transactions.items())
+        return [self._applied_row(), *((StateKind.TRANSACTION, key, _encode(stored)) for key, stored in rows)]
 
     def _applied_row(self) -> tuple[StateKind, bytes, bytes]:
         applied = storage_pb2.AppliedRow(
@@ -118,35 +118,35 @@ class TransactionsMachine(StateMachine):
 
         Raises an error if the change is rejected.
         """
-        known = self.transactions.get(name)
+        current = self.transactions.get(name)
         match change:
             case commands.TakeOver(timeout_ms, new_id, producer_id, epoch):
-                if known is None and len(self.transactions) >= IDS_MAX:
+                if current is None and len(self.transactions) >= IDS_MAX:
                     raise PreconditionFailed(
                         f"the transaction coordinator has reached the limit of {IDS_MAX} transactional ids", field="id"
                     )
                 return transaction.take_over(
-                    known, (producer_id, epoch) if producer_id else None, new_id, timeout_ms, now
+                    current, (producer_id, epoch) if producer_id else None, new_id, timeout_ms, now
                 )
             case commands.Forget(unused_since):
-                is_over = known is not None and known.state not in (State.OPEN, State.COMMITTING, State.ABORTING)
-                return None if known is None or (is_over and known.used_tick <= unused_since) else known
-        if known is None:
+                is_over = current is not None and current.state not in (State.OPEN, State.COMMITTING, State.ABORTING)
+                return None if current is None or (is_over and current.used_tick <= unused_since) else current
+        if current is None:
             raise UnknownTransaction(f"there is no transactional id {name}", field="transaction")
         match change:
             case commands.Enlist(producer_id, epoch, partitions, groups):
-                return transaction.enlist(known, producer_id, epoch, partitions, groups, now)
+                return transaction.enlist(current, producer_id, epoch, partitions, groups, now)
             case commands.End(producer_id, epoch, commit, new_id, keep_epoch, numbered):
-                number = transaction.next_number(known, may_begin=numbered) if keep_epoch else 0
+                number = transaction.next_number(current, may_begin=numbered) if keep_epoch else 0
                 asked = End(ProducerId(producer_id), epoch, commit, epoch, number)
-                return transaction.end(known, asked, new_id, now, keep_epoch=keep_epoch)
+                return transaction.end(current, asked, new_id, now, keep_epoch=keep_epoch)
             case commands.Abort(new_id, producer_id, epoch):
-                is_meant = not producer_id or known.is_of(producer_id, epoch)
-                return transaction.abort(known, new_id, now) if is_meant else known
+                is_meant = not producer_id or current.is_of(producer_id, epoch)
+                return transaction.abort(current, new_id, now) if is_meant else current
             case commands.Finish(producer_id, epoch, number):
-                last = known.ended
+                last = current.ended
                 is_last = last is not None and last.is_of(producer_id, epoch) and last.number == number
-                return transaction.finish(known, last, now) if last is not None and is_last else known
+                return transaction.finish(current, last, now) if last is not None and is_last else current
 
     def _change(self, name: str, change: Change, now: Moment) -> Result:
         """Apply one change to a transactional id. A rejected change leaves the state as it was."""
@@ -170,19 +170,19 @@ class TransactionsMachine(StateMachine):
             self.unsettled.pop(name, None)
 
 
-def _encode(known: Transaction) -> bytes:
+def _encode(stored: Transaction) -> bytes:
     row = transactions_pb2.TransactionRow(
-        producer_id=known.producer_id,
-        producer_epoch=known.epoch,
-        state=known.state,
-        timeout_ms=known.timeout_ms,
-        partitions=[key_to_proto(key) for key in sorted(known.partitions)],
-        groups=sorted(known.groups),
-        started_tick=known.started_tick,
-        started_ms=known.started_ms,
-        used_tick=known.used_tick,
+        producer_id=stored.producer_id,
+        producer_epoch=stored.epoch,
+        state=stored.state,
+        timeout_ms=stored.timeout_ms,
+        partitions=[key_to_proto(key) for key in sorted(stored.partitions)],
+        groups=sorted(stored.groups),
+        started_tick=stored.started_tick,
+        started_ms=stored.started_ms,
+        used_tick=stored.used_tick,
     )
-    if (last := known.ended) is not None:
+    if (last := stored.ended) is not None:
         row.ended.producer_id = last.producer_id
         row.ended.producer_epoch = last.epoch
         row.ended.commit = last.commit

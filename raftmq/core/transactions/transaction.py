@@ -110,7 +110,7 @@ class Transaction:
 
 
 def take_over(
-    known: Transaction | None, expected: tuple[int, int] | None, new_id: ProducerId, timeout_ms: int, now: Moment
+    current: Transaction | None, expected: tuple[int, int] | None, new_id: ProducerId, timeout_ms: int, now: Moment
 ) -> Transaction:
     """Assign the transactional id to a producer that starts or restarts.
 
@@ -120,7 +120,7 @@ def take_over(
 
     Raises NotReady while a transaction is open or ending. An open one must be aborted first.
     """
-    if known is None:
+    if current is None:
         if expected is not None:
             raise FencedProducer(
                 "the transactional id has expired, or was never assigned to this producer id",
@@ -128,27 +128,27 @@ def take_over(
                 metadata={ID_EXPIRED: "true"},
             )
         return Transaction(new_id, 0, timeout_ms, used_tick=now.log_tick)
-    last = known.ended
+    last = current.ended
     goes_on = expected is not None and last is not None and last.is_of(*expected)
-    if known.state is State.EMPTY and goes_on:
-        return known  # a retry after a lost response
-    if expected is not None and not goes_on and not known.is_of(*expected):
+    if current.state is State.EMPTY and goes_on:
+        return current  # a retry after a lost response
+    if expected is not None and not goes_on and not current.is_of(*expected):
         raise FencedProducer("another process has taken over this transactional id", field="producer_id")
-    if known.state is State.OPEN or known.state.is_ending:
+    if current.state is State.OPEN or current.state.is_ending:
         raise NotReady("the previous transaction is still being committed or aborted", retry_after_ms=RETRY_MS)
-    producer_id, epoch = _after(known.producer_id, known.epoch, new_id)
+    producer_id, epoch = _after(current.producer_id, current.epoch, new_id)
     if not goes_on:
         # A fenced producer that repeats its last commit or abort must not learn the new epoch, or it would continue
         # with it.
-        last = None if expected is None else End(known.producer_id, known.epoch, False, epoch)
+        last = None if expected is None else End(current.producer_id, current.epoch, False, epoch)
     return replace(
-        known, producer_id=producer_id, epoch=epoch, timeout_ms=timeout_ms, state=State.EMPTY, used_tick=now.log_tick,
+        current, producer_id=producer_id, epoch=epoch, timeout_ms=timeout_ms, state=State.EMPTY, used_tick=now.log_tick,
         ended=last,
     )  # fmt: skip
 
 
 def enlist(
-    known: Transaction,
+    current: Transaction,
     producer_id: int,
     epoch: int,
     partitions: Iterable[TopicPartition],
@@ -158,72 +158,72 @@ def enlist(
     """Add partitions and consumer groups to the producer's transaction, and open the transaction if it is not
     open yet.
     """
-    expect_user(known, producer_id, epoch)
-    if known.state.is_ending:
+    expect_user(current, producer_id, epoch)
+    if current.state.is_ending:
         raise NotReady("the previous transaction is still being committed or aborted", retry_after_ms=RETRY_MS)
-    if known.state is not State.OPEN:
-        known = replace(
-            known, state=State.OPEN, partitions=frozenset(), groups=frozenset(), started_tick=now.log_tick,
+    if current.state is not State.OPEN:
+        current = replace(
+            current, state=State.OPEN, partitions=frozenset(), groups=frozenset(), started_tick=now.log_tick,
             started_ms=now.wall_ms,
         )  # fmt: skip
-    partitions = known.partitions.union(partitions)
-    groups = known.groups.union(groups)
+    partitions = current.partitions.union(partitions)
+    groups = current.groups.union(groups)
     if len(partitions) > PARTS_MAX or len(groups) > GROUPS_MAX:
         raise PreconditionFailed(
             f"a transaction can include at most {PARTS_MAX} partitions and {GROUPS_MAX} consumer groups"
         )
-    return replace(known, partitions=partitions, groups=groups, used_tick=now.log_tick)
+    return replace(current, partitions=partitions, groups=groups, used_tick=now.log_tick)
 
 
-def end(known: Transaction, asked: End, new_id: ProducerId, now: Moment, *, keep_epoch: bool = False) -> Transaction:
+def end(current: Transaction, asked: End, new_id: ProducerId, now: Moment, *, keep_epoch: bool = False) -> Transaction:
     """Commit or abort the producer's transaction as `asked` requests, and return the new state of the transactional id.
     `asked.epoch_after` is ignored, and `asked.number` must be the result of ``next_number`` or 0.
 
     Repeating the same end changes nothing. The opposite end is rejected, because the outcome is decided. Raises
     NotReady while the previous transaction is still ending.
     """
-    last = known.ended
-    if not known.is_of(asked.producer_id, asked.epoch) or known.state is not State.OPEN:
+    last = current.ended
+    if not current.is_of(asked.producer_id, asked.epoch) or current.state is not State.OPEN:
         if last is not None and last.is_of(asked.producer_id, asked.epoch):
             if last.commit == asked.commit:
-                return known
+                return current
             if last.commit:
                 raise PreconditionFailed("the transaction was committed, so it cannot be aborted", field="transaction")
             raise TransactionAborted("the transaction timed out or was aborted by another request", field="transaction")
-        expect_user(known, asked.producer_id, asked.epoch)
-        if known.state.is_ending:  # this one is empty, and the previous one is still notifying its participants
+        expect_user(current, asked.producer_id, asked.epoch)
+        if current.state.is_ending:  # this one is empty, and the previous one is still notifying its participants
             raise NotReady("the previous transaction is still being committed or aborted", retry_after_ms=RETRY_MS)
-    return _decided(known, asked.commit, new_id, now, keep_epoch=keep_epoch, number=asked.number)
+    return _decided(current, asked.commit, new_id, now, keep_epoch=keep_epoch, number=asked.number)
 
 
-def next_number(known: Transaction, *, may_begin: bool) -> int:
+def next_number(transaction: Transaction, *, may_begin: bool) -> int:
     """Return the sequence number of the producer's next transaction marker, or 0 if markers are not numbered yet. The
     number distinguishes consecutive transactions that share a producer epoch.
 
     `may_begin` means that the coordinator knows that the cluster version allows numbers. Once an end has had a number,
     all later ones get one too, because the next coordinator may not have learned the cluster version yet.
     """
-    last = known.ended
-    before = last.number if last is not None and last.is_of(known.producer_id, known.epoch) else 0
+    last = transaction.ended
+    before = last.number if last is not None and last.is_of(transaction.producer_id, transaction.epoch) else 0
     return before + 1 if before or may_begin else 0
 
 
-def abort(known: Transaction, new_id: ProducerId, now: Moment) -> Transaction:
+def abort(current: Transaction, new_id: ProducerId, now: Moment) -> Transaction:
     """Abort the open transaction and fence its producer. Nothing changes if none is open."""
-    return _decided(known, False, new_id, now, keep_epoch=False) if known.state is State.OPEN else known
+    return _decided(current, False, new_id, now, keep_epoch=False) if current.state is State.OPEN else current
 
 
-def finish(known: Transaction, last: End, now: Moment) -> Transaction:
+def finish(current: Transaction, last: End, now: Moment) -> Transaction:
     """Record that all participants have applied the commit or abort `last`. Repeating this changes nothing."""
-    if known.ended != last or not known.state.is_ending:
-        return known
-    state = State.COMMITTED if known.state is State.COMMITTING else State.ABORTED
-    return replace(known, state=state, partitions=frozenset(), groups=frozenset(), used_tick=now.log_tick)
+    if current.ended != last or not current.state.is_ending:
+        return current
+    state = State.COMMITTED if current.state is State.COMMITTING else State.ABORTED
+    return replace(current, state=state, partitions=frozenset(), groups=frozenset(), used_tick=now.log_tick)
 
 
-def expect_user(known: Transaction, producer_id: int, epoch: int) -> None:
+def expect_user(transaction: Transaction, producer_id: int, epoch: int) -> None:
     """Raise FencedProducer unless this producer id and epoch currently own the transactional id."""
-    if not known.is_of(producer_id, epoch):
+    if not transaction.is_of(producer_id, epoch):
         raise FencedProducer(
             "another process has taken over this transactional id, or the transaction timed out",
             field="transaction",
@@ -231,21 +231,21 @@ def expect_user(known: Transaction, producer_id: int, epoch: int) -> None:
 
 
 def _decided(
-    known: Transaction, commit: bool, new_id: ProducerId, now: Moment, *, keep_epoch: bool, number: int = 0
+    current: Transaction, commit: bool, new_id: ProducerId, now: Moment, *, keep_epoch: bool, number: int = 0
 ) -> Transaction:
-    is_empty = known.state is not State.OPEN
+    is_empty = current.state is not State.OPEN
     if is_empty:
         state = State.COMMITTED if commit else State.ABORTED
     else:
         state = State.COMMITTING if commit else State.ABORTING
-    after = known.epoch if keep_epoch else known.epoch + 1
+    after = current.epoch if keep_epoch else current.epoch + 1
     producer_id, epoch = (
-        (known.producer_id, known.epoch) if keep_epoch else _after(known.producer_id, known.epoch, new_id)
+        (current.producer_id, current.epoch) if keep_epoch else _after(current.producer_id, current.epoch, new_id)
     )
-    last = End(known.producer_id, known.epoch, commit, after, number)
+    last = End(current.producer_id, current.epoch, commit, after, number)
     return replace(
-        known, producer_id=producer_id, epoch=epoch, state=state, ended=last, used_tick=now.log_tick,
-        partitions=frozenset() if is_empty else known.partitions, groups=frozenset() if is_empty else known.groups,
+        current, producer_id=producer_id, epoch=epoch, state=state, ended=last, used_tick=now.log_tick,
+        partitions=frozenset() if is_empty else current.partitions, groups=frozenset() if is_empty else current.groups,
     )  # fmt: skip
 
 

@@ -18,10 +18,14 @@ def align(group: QueueGroup, op: Align, log_start: Offset, committed: Offset, no
         pass_over(group, op.skip_to, (), QueueCounter.ACKED, now)
     _finish(group, op.page, op.finished, now)
     first = max(group.start, log_start)
-    reopened = [one for one in op.reopened if first <= one.offset < group.frontier and one.offset not in group.open]
-    for one in reopened:
-        _reopen(group, one)
-    unplaced = {one.offset for one in reopened}
+    reopened = [
+        reopening
+        for reopening in op.reopened
+        if first <= reopening.offset < group.frontier and reopening.offset not in group.open
+    ]
+    for reopening in reopened:
+        _reopen(group, reopening)
+    unplaced = {reopening.offset for reopening in reopened}
     if unplaced:
         group.index_reopened(unplaced, now)
     for offset in members(op.page, op.unparked & group.parked.offsets.page(op.page)):

@@ -305,10 +305,13 @@ def _align(group: QueueId, message: queues_pb2.QueueAlign) -> QueueOp:
     bitmaps = (message.finished, message.unparked, message.redriven)
     _require(max(map(len, bitmaps)) <= WIDTH // 8, "a bitmap that is longer than a page")
     finished, unparked, redriven = (int.from_bytes(bits, "little") for bits in bitmaps)
-    reopened = tuple([from_message(Reopened, one) for one in message.reopened])
-    letters = tuple([from_message(CopiedDeadLetter, one) for one in message.dead_letters])
-    _check_offsets([one.offset for one in reopened], message.page, ~finished)
-    _require(all(one.priority <= PRIORITY_MAX for one in reopened), "a record whose priority is above the maximum")
+    reopened = tuple([from_message(Reopened, reopening) for reopening in message.reopened])
+    letters = tuple([from_message(CopiedDeadLetter, letter) for letter in message.dead_letters])
+    _check_offsets([reopening.offset for reopening in reopened], message.page, ~finished)
+    _require(
+        all(reopening.priority <= PRIORITY_MAX for reopening in reopened),
+        "a record whose priority is above the maximum",
+    )
     check_dead_letters(letters, message.page, ~finished)
     return Align(
         group, message.page, finished, unparked, redriven, reopened, letters, message.skip_from, message.skip_to

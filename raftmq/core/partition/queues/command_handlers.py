@@ -196,8 +196,8 @@ def settle(group: QueueGroup, op: commands.Settle, now: Now) -> commands.Settled
     statuses: list[Status] = []
     for offset, key in zip(op.offsets, op.processed_keys or (b"",) * len(op.offsets), strict=True):
         if offset in group.leases.moved.get(op.lease, ()):
-            own_id, own = group.leases.holding(op.lease, op.secret, offset, now.log_tick)
-            status = own and _settle_one(group, own, replace(op, lease=own_id), offset, key, now)
+            own_id, holding_lease = group.leases.holding(op.lease, op.secret, offset, now.log_tick)
+            status = holding_lease and _settle_one(group, holding_lease, replace(op, lease=own_id), offset, key, now)
         else:
             status = lease and _settle_one(group, lease, op, offset, key, now)
         if status in (None, Status.LEASE_EXPIRED) and op.kind is SettleKind.ACK and group.settings.late_acks:
@@ -292,7 +292,7 @@ def _reserve(group: QueueGroup, op: commands.Reserve, lease: Lease | None) -> co
         return commands.Settled((Status.LEASE_EXPIRED,) * len(op.offsets))
     statuses: list[Status] = []
     taken = 0
-    mine = set[int]()
+    reserved_offsets = set[int]()
     for offset in op.offsets:
         position = lease.position(offset)
         status = Status.LEASE_EXPIRED
@@ -301,8 +301,10 @@ def _reserve(group: QueueGroup, op: commands.Reserve, lease: Lease | None) -> co
             status = Status.OK
         elif position is not None and (taken >> position & 1 or lease.is_settled(position, RESERVED)):
             # If the record was reserved in a transaction that aborted, another worker may have leased it since.
-            mine = mine or {at for other in group.leases.reserved(op.producer_id) for at in other.offsets}
-            status = Status.DUPLICATE if taken >> position & 1 or offset in mine else status
+            reserved_offsets = reserved_offsets or {
+                at for other in group.leases.reserved(op.producer_id) for at in other.offsets
+            }
+            status = Status.DUPLICATE if taken >> position & 1 or offset in reserved_offsets else status
         statuses.append(status)
     if taken:
         group.leases.settle(op.lease, lease, taken, RESERVED)
@@ -442,10 +444,10 @@ def retime(group: QueueGroup, op: commands.Retime, now: Now) -> commands.Retimed
         if len(lease.offsets) == 1:
             leases.extend(lease_id, lease, deadline)
             continue
-        own = lease.part(deadline, array("Q", [offset]))
-        own.origin = lease_id
+        split_lease = lease.part(deadline, array("Q", [offset]))
+        split_lease.origin = lease_id
         leases.settle(lease_id, lease, mask, None)
-        leases.add(group.next_lease, own)
+        leases.add(group.next_lease, split_lease)
         group.next_lease = LeaseId(group.next_lease + 1)
     return commands.Retimed(tuple([statuses[offset] for offset in op.offsets]), deadline)
 
@@ -556,13 +558,13 @@ def excess(group: QueueGroup, below: int, keep: int, keep_bytes: int, most: int)
     """
     count = sum(len(place) - place.count_from(below) for place in (group.dispatch.ready, group.waiting)) - keep
     size = group.value_bytes(below) - keep_bytes if keep_bytes else 0
-    found: list[int] = []
+    excess_offsets: list[int] = []
     for offset in islice(group.idle(0, below, delayed=False), most):
-        if len(found) >= count and size <= 0:
+        if len(excess_offsets) >= count and size <= 0:
             break
-        found.append(offset)
+        excess_offsets.append(offset)
         size -= group.records.sizes[offset]
-    return found
+    return excess_offsets
 
 
 def skip(group: QueueGroup, below: int, now: Now) -> int:
@@ -582,8 +584,12 @@ def skips_in_bulk(group: QueueGroup) -> bool:
 def skipped(group: QueueGroup, below: int, now: Now) -> Iterator[int]:
     """Iterate in ascending order over the enqueued offsets that `skip` would drop."""
     idle = merge(*(offsets.without(group.held.offsets) for offsets in (group.dispatch.ready, group.waiting)))
-    found = takewhile(below.__gt__, idle)
-    return (offset for offset in found if not group.has_its_time(offset, now)) if group.records.due.pages else found
+    candidates = takewhile(below.__gt__, idle)
+    return (
+        (offset for offset in candidates if not group.has_its_time(offset, now))
+        if group.records.due.pages
+        else candidates
+    )
 
 
 def pass_over(group: QueueGroup, below: int, idle: Sequence[int], how: QueueCounter, now: Now) -> int:
@@ -602,12 +608,12 @@ def idle_below(group: QueueGroup, offset: int, now: Now) -> list[int]:
     """Return the offsets before `offset` that are ready for delivery or wait only for an earlier record of their key,
     in ascending order. Records with a pending delay are left out.
     """
-    found: list[int] = []
+    idle: list[int] = []
     for offsets in (group.dispatch.ready, group.waiting):
         for first, after in offsets.runs():
             if first >= offset:
                 break
-            found += range(first, min(after, offset))
+            idle += range(first, min(after, offset))
     if group.records.due.pages:
-        found = [offset for offset in found if not group.has_its_time(offset, now)]
-    return sorted(found)
+        idle = [offset for offset in idle if not group.has_its_time(offset, now)]
+    return sorted(idle)

@@ -129,14 +129,14 @@ class Parked:
 
         Offsets in `without` are skipped.
         """
-        found: list[int] = []
+        offsets: list[int] = []
         for page in self.offsets.pages():
             before = max(0, first - page * PAGE)
             bits = self.offsets.page(page) & ~self.routed.page(page) & ~(without.page(page) if without else 0)
-            found += islice(members(page, bits >> before << before), most - len(found))
-            if len(found) == most:
+            offsets += islice(members(page, bits >> before << before), most - len(offsets))
+            if len(offsets) == most:
                 break
-        return found
+        return offsets
 
     def remove(self, offset: int) -> None:
         page, at = self._change(offset)

@@ -146,17 +146,17 @@ class QueueGroup:
         self.waiting = OffsetSet()
         self.delayed = OffsetSet()
         self.keys = KeyQueues()
-        this: QueueGroup = proxy(owner)  # without a cycle, a removed group frees its memory at once
+        group: QueueGroup = proxy(owner)  # without a cycle, a removed group frees its memory at once
         self.due_ticks = Schedule(
-            lambda offset, at: offset in this.delayed and this.records.due[offset] == 2 * at + 1,
-            partial(QueueGroup._timers, this, 1),
+            lambda offset, at: offset in group.delayed and group.records.due[offset] == 2 * at + 1,
+            partial(QueueGroup._timers, group, 1),
         )
         self.due_walls = Schedule(
-            lambda offset, at: offset in this.delayed and this.records.due[offset] == 2 * at,
-            partial(QueueGroup._timers, this, 0),
+            lambda offset, at: offset in group.delayed and group.records.due[offset] == 2 * at,
+            partial(QueueGroup._timers, group, 0),
         )
-        self.expiries = Schedule(lambda offset, at: offset in this.open and this.records.expires[offset] == at)
-        self.aging = Schedule(lambda offset, at: this.is_idle(offset) and this.scheduled_ms(offset) == at)
+        self.expiries = Schedule(lambda offset, at: offset in group.open and group.records.expires[offset] == at)
+        self.aging = Schedule(lambda offset, at: group.is_idle(offset) and group.scheduled_ms(offset) == at)
         """The idle scheduled records before `expired_below`, by due time. Only sweeps advance it. A record is added
         whenever it becomes idle, so the valid timers follow from the stored state."""
 
@@ -704,10 +704,10 @@ def _offsets(first: int, bits: int) -> Iterator[int]:
     return members(first // PAGE, bits << first % PAGE)
 
 
-def earliest(one: int | None, other: int | None) -> int | None:
+def earliest(first: int | None, other: int | None) -> int | None:
     if other is None:
-        return one
-    return other if one is None else min(one, other)
+        return first
+    return other if first is None else min(first, other)
 
 
 # -- counts ------------------------------------------------------------------------------------------------------------

@@ -49,6 +49,6 @@ def _check_index(group: QueueGroup, now: Now) -> None:
     after: list[OffsetSet] = [group.dispatch.ready, group.waiting, group.delayed]
     times_after = (group.next_tick(), group.next_wall(), group.aging.next())
     vars(group).update(kept)
-    for name, was, found in zip(("ready", "waiting", "delayed"), before, after, strict=True):
-        assert was == found, f"{name} is {list(was)[:9]}, what is stored says {list(found)[:9]}"
+    for name, was, rebuilt in zip(("ready", "waiting", "delayed"), before, after, strict=True):
+        assert was == rebuilt, f"{name} is {list(was)[:9]}, what is stored says {list(rebuilt)[:9]}"
     assert times == times_after, f"the next change is at {times}, what is stored says {times_after}"

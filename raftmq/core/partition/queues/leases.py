@@ -217,8 +217,8 @@ class Leases:
         own_id = self.moved.get(lease_id, {}).get(offset)
         if own_id is None:
             return lease_id, self.named(lease_id, secret, log_tick)
-        own = self._leases[own_id]
-        return own_id, own if own.secret == secret and own.deadline > log_tick else None
+        holding_lease = self._leases[own_id]
+        return own_id, holding_lease if holding_lease.secret == secret and holding_lease.deadline > log_tick else None
 
     def add(self, lease_id: LeaseId, lease: Lease) -> None:
         lease.worker = self._workers.setdefault(lease.worker, lease.worker)

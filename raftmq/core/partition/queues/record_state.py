@@ -264,8 +264,10 @@ class ProcessedKeys:
         return [(self._known[key].number, key) for key in self._order]
 
     def encode(self, key: bytes) -> bytes:
-        known = self._known[key]
-        return queues_pb2.QueueProcessedRow(key=key, offset=known.offset, wall_ms=known.wall_ms).SerializeToString()
+        processed = self._known[key]
+        return queues_pb2.QueueProcessedRow(
+            key=key, offset=processed.offset, wall_ms=processed.wall_ms
+        ).SerializeToString()
 
     def restore(self, number: int, value: bytes) -> None:
         """Load one processed idempotency key from storage. Call this in order of the sequence number, `number`. Raises

@@ -157,15 +157,15 @@ class Queues:
         """
         if with_idle:
             return list(islice(self._open_in_log(below), most))
-        found = set[int]()
+        offsets = set[int]()
         keepers = self.keepers()
         for queue_id, group in self.groups.items():
             if queue_id in keepers:
-                found.update(self._first_in_log(group.set_aside(), below, most))
-                found.update(self._first_in_log(group.waiting_with_time(below, self._now), below, most))
+                offsets.update(self._first_in_log(group.set_aside(), below, most))
+                offsets.update(self._first_in_log(group.waiting_with_time(below, self._now), below, most))
             else:
-                found.update(self._first_in_log(group.parked.offsets.without(self.held.offsets), below, most))
-        return [Offset(offset) for offset in sorted(found)[:most]]
+                offsets.update(self._first_in_log(group.parked.offsets.without(self.held.offsets), below, most))
+        return [Offset(offset) for offset in sorted(offsets)[:most]]
 
     def sparse_range(self, share: int, most: int) -> tuple[Offset, Offset]:
         """Return the longest range of offsets, from the first open record that is not held, in which at most one in
@@ -398,9 +398,9 @@ class Queues:
         """Return the key ranges of large groups that were removed. `take_rows` then leaves their keys out."""
         if not self._gone:
             return []
-        found = [(gone, state_codec.key_ranges(*gone[:2])) for gone in self._gone]
-        self._gone = [gone for gone, ranges in found if not ranges]
-        return [one for _, ranges in found for one in ranges]
+        ranges_by_group = [(gone, state_codec.key_ranges(*gone[:2])) for gone in self._gone]
+        self._gone = [gone for gone, ranges in ranges_by_group if not ranges]
+        return [key_range for _, ranges in ranges_by_group for key_range in ranges]
 
     def take_rows(self) -> list[tuple[StateKind, bytes, bytes | None]]:
         """Return the key-value pairs of persisted queue state that changed since the last call, sorted by
@@ -424,10 +424,10 @@ class Queues:
         """Return the state of all queue groups as key-value pairs for storage, sorted by kind and key. Held records
         that are kept only on disk are left out.
         """
-        found = list(self.held.all_rows())
+        rows = list(self.held.all_rows())
         for queue_id, group in self.groups.items():
-            found += state_codec.all_rows(queue_id, group, self.paged_below)
-        return sorted(found)
+            rows += state_codec.all_rows(queue_id, group, self.paged_below)
+        return sorted(rows)
 
     def load(self, kind: StateKind, key: bytes, value: bytes) -> None:
         """Restore the next row, in order of kind and key. The caller reports any error as CorruptState."""
@@ -577,10 +577,10 @@ class Queues:
         self.held.closed.clear()
 
     def _free_orphans(self) -> None:
-        found = list(islice(self._orphans(), ORPHANS_MAX + 1))
-        for offset in found[:ORPHANS_MAX]:
+        orphans = list(islice(self._orphans(), ORPHANS_MAX + 1))
+        for offset in orphans[:ORPHANS_MAX]:
             self.held.free(offset)
-        self.has_orphans = len(found) > ORPHANS_MAX
+        self.has_orphans = len(orphans) > ORPHANS_MAX
 
     def _orphans(self) -> Iterator[int]:
         for number in self.held.offsets.pages():
