@@ -178,11 +178,13 @@ class Snapshot:
         quorum until it has them all again. A replica that is "catching up" is running but not in sync. A replica is
         "offline" if its node does not respond.
         """
-        known = self.replicas.get(node, ())
-        if known is None:
+        replicas = self.replicas.get(node, ())
+        if replicas is None:
             return "" if node in partition.in_sync else "offline"
         if any(
-            replica.suspect for replica in known if (replica.topic, replica.partition) == (topic, partition.partition)
+            replica.suspect
+            for replica in replicas
+            if (replica.topic, replica.partition) == (topic, partition.partition)
         ):
             return "suspect"
         return "catching up" if partition.in_sync and node not in partition.in_sync else ""
@@ -404,15 +406,15 @@ def duration(milliseconds: int) -> str:
 
 def _outside(snapshot: Snapshot) -> Iterator[Finding]:
     """Report nodes that answer, but are not ready, not registered with the controller, or fenced."""
-    known = {node.info.node_id: node.info for node in snapshot.cluster.nodes}
+    node_infos = {node.info.node_id: node.info for node in snapshot.cluster.nodes}
     cut = {node for pair in snapshot.lost for node in pair}
     for node, unready in sorted(snapshot.unready.items()):
         # A missing controller and processes that are down are reported from all nodes' responses, not from this one's.
         reasons = [why for why in unready if not why.startswith(("controller:", "processes:"))]
         yield from (Finding(f"node {node}: {why}", node) for why in reasons)
-        if node not in known and not reasons:
+        if node not in node_infos and not reasons:
             yield Finding(f"node {node} is running, but has not registered with the controller yet", node)
-    for node, info in known.items():
+    for node, info in node_infos.items():
         if info.fenced and node not in snapshot.silent and node not in cut:
             yield Finding(f"node {node} fenced: the controller has not received its heartbeats", node)
 

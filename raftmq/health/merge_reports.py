@@ -42,13 +42,13 @@ class Survey:
         """The broken network links between running nodes, as (sender, receiver) pairs of node ids. They include the
         links that relays bypass."""
         running = self.views.keys() | self.heard
-        found: set[tuple[int, int]] = set()
-        for node, said in self.views.items():
-            for link in () if said.view is None else said.view.links:
+        lost_links: set[tuple[int, int]] = set()
+        for node, description in self.views.items():
+            for link in () if description.view is None else description.view.links:
                 if link.node_id in running:
-                    found |= set() if link.connected and not link.relays else {(node, link.node_id)}
-                    found |= set() if link.heard else {(link.node_id, node)}
-        return tuple(sorted(found))
+                    lost_links |= set() if link.connected and not link.relays else {(node, link.node_id)}
+                    lost_links |= set() if link.heard else {(link.node_id, node)}
+        return tuple(sorted(lost_links))
 
     @property
     def relayed(self) -> dict[tuple[int, int], tuple[int, ...]]:
@@ -98,8 +98,8 @@ def joined(views: Mapping[int, ClusterDescription]) -> ClusterDescription:
 def newest(views: Mapping[int, ClusterDescription]) -> ClusterDescription:
     """Return the description from the node with the newest metadata."""
 
-    def knows(one: ClusterDescription) -> tuple[int, int]:
-        return (0 if one.view is None else one.view.metadata_index), len(one.nodes)
+    def knows(description: ClusterDescription) -> tuple[int, int]:
+        return (0 if description.view is None else description.view.metadata_index), len(description.nodes)
 
     return max((view for _, view in sorted(views.items())), key=knows)
 
@@ -115,19 +115,19 @@ def _leading(claims: Sequence[_Claim], views: Mapping[int, ClusterDescription]) 
     return None
 
 
-def _hears(said: ClusterDescription, node: int) -> bool:
-    """Return whether the cluster description `said` shows that its sender receives messages from `node`.
+def _hears(description: ClusterDescription, node: int) -> bool:
+    """Return whether the cluster description `description` shows that its sender receives messages from `node`.
 
     This is assumed if the sender's release is too old to report its connections.
     """
-    return said.view is None or any(link.node_id == node and link.heard for link in said.view.links)
+    return description.view is None or any(link.node_id == node and link.heard for link in description.view.links)
 
 
 def _topic(topic: TopicDescription, views: Mapping[int, ClusterDescription]) -> TopicDescription:
     by_node = {
         node: {partition.partition: partition for partition in described.partitions}
-        for node, said in views.items()
-        for described in said.topics
+        for node, description in views.items()
+        for described in description.topics
         if described.topic_id == topic.topic_id
     }
     return replace(topic, partitions=tuple(_partition(described, by_node, views) for described in topic.partitions))
@@ -135,29 +135,33 @@ def _topic(topic: TopicDescription, views: Mapping[int, ClusterDescription]) -> 
 
 def _partition(
     partition: PartitionDescription,
-    told: Mapping[int, Mapping[int, PartitionDescription]],
+    partitions_by_node: Mapping[int, Mapping[int, PartitionDescription]],
     views: Mapping[int, ClusterDescription],
 ) -> PartitionDescription:
-    known = {node: said[partition.partition] for node, said in told.items() if partition.partition in said}
+    descriptions = {
+        node: partitions[partition.partition]
+        for node, partitions in partitions_by_node.items()
+        if partition.partition in partitions
+    }
     claims = [
         _Claim(node, described.leader, described.leader_epoch)
-        for node, described in known.items()
+        for node, described in descriptions.items()
         if described.leader is not None
     ]
     leading = _leading(claims, views)
     if leading is None:
         return replace(partition, leader=None, leader_epoch=0, in_sync=())
-    in_sync = known[leading.node].in_sync
+    in_sync = descriptions[leading.node].in_sync
     return replace(partition, leader=leading.leader, leader_epoch=leading.epoch, in_sync=in_sync)
 
 
 def _node(node: ClusterNodeDescription, led: int, views: Mapping[int, ClusterDescription]) -> ClusterNodeDescription:
     """Return a node's description, with the software version and the disk level that the node itself reports."""
-    said = views.get(node.info.node_id)
-    if said is None:
+    description = views.get(node.info.node_id)
+    if description is None:
         return replace(node, led_partitions=led)
-    own = [described.disk for described in said.nodes if described.info.node_id == node.info.node_id]
-    software_version = "" if said.view is None else said.view.software_version
+    disks = [described.disk for described in description.nodes if described.info.node_id == node.info.node_id]
+    software_version = "" if description.view is None else description.view.software_version
     return replace(
-        node, led_partitions=led, software_version=software_version, disk=own[0] if own and own[0] else node.disk
+        node, led_partitions=led, software_version=software_version, disk=disks[0] if disks and disks[0] else node.disk
     )

@@ -83,7 +83,7 @@ def _view(node_id: int, wire: cluster_pb2.NodeView) -> NodeView:
 
 def _missing_rule(wire: rules_pb2.AccessRule) -> MissingRule:
     resource = _word(rules_pb2.ResourceKind.Name(wire.resource), "RESOURCE_KIND_")
-    allow = tuple(_word(rules_pb2.AccessOperation.Name(one), "ACCESS_OPERATION_") for one in wire.allow)
+    allow = tuple(_word(rules_pb2.AccessOperation.Name(operation), "ACCESS_OPERATION_") for operation in wire.allow)
     return MissingRule(wire.user, resource, wire.name, allow)
 
 

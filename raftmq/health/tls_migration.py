@@ -89,10 +89,10 @@ def before_permissions(views: Mapping[int, NodeView]) -> Iterator[str]:
 
 def missing_rules(views: Mapping[int, NodeView]) -> list[MissingRule]:
     """Return the ACL rules that clients would need if ACLs were enforced, as one rule per user and resource."""
-    found: dict[tuple[str, str, str], dict[str, None]] = {}
+    operations_by_rule: dict[tuple[str, str, str], dict[str, None]] = {}
     for rule in (rule for view in views.values() for rule in view.missing_rules):
-        found.setdefault((rule.user, rule.resource, rule.name), {}).update(dict.fromkeys(rule.allow))
-    return [MissingRule(*key, tuple(allow)) for key, allow in sorted(found.items())]
+        operations_by_rule.setdefault((rule.user, rule.resource, rule.name), {}).update(dict.fromkeys(rule.allow))
+    return [MissingRule(*key, tuple(allow)) for key, allow in sorted(operations_by_rule.items())]
 
 
 def commands(rules: Iterable[MissingRule]) -> tuple[str, ...]:
