@@ -71,8 +71,8 @@ class PeerLinks:
     def list_processes_down(self, image: MetadataImage) -> tuple[NodeId, ...]:
         """Return this node's additional broker processes that are in service in `image`, but cannot be reached."""
         me = self._replicas.me.node
-        own = (number for number, node in image.nodes.items() if node.parent == me and not node.leaving)
-        return tuple(sorted(number for number in own if not self._links.is_connected(number)))
+        processes = (number for number, node in image.nodes.items() if node.parent == me and not node.leaving)
+        return tuple(sorted(number for number in processes if not self._links.is_connected(number)))
 
     def kafka_address(self, node: NodeId) -> tuple[str, int] | None:
         """Return the address at which Kafka clients reach `node`, or None if it has no Kafka listener.

@@ -80,13 +80,13 @@ def earlier_operation_verifies(patch: Patch) -> None:
 @mutant(AREA, KEPT, "test_result_is_forgotten_while_the_operation_cannot_ask_for_it")
 def old_verification_counts(patch: Patch) -> None:
     """An operation that was held up relies on a verification of any age."""
-    rewrite(patch, RequestedScans, "_renew", " or now - known.asked_at > FORGET_AFTER_S", "")
+    rewrite(patch, RequestedScans, "_renew", " or now - verification.asked_at > FORGET_AFTER_S", "")
 
 
 @mutant(AREA, KEPT, "test_rebuilt_replica_is_verified_again")
 def verification_of_replaced_data_counts(patch: Patch) -> None:
     """A replica stays verified although all its data was replaced."""
-    rewrite(patch, RequestedScans, "_renew", " or known.generation != replica.generation", "")
+    rewrite(patch, RequestedScans, "_renew", " or verification.generation != replica.generation", "")
 
 
 @mutant(AREA, KEPT, "test_scan_waits_until_the_replica_has_applied_what_is_committed")

@@ -197,7 +197,7 @@ def open_backup(directory: Path, topics: Container[str] | None = None) -> Backup
             continue
         for partition in topic.partitions:
             if partition.group in files:
-                lost = tuple(one for one in manifest.lost if one.group == partition.group)
+                lost = tuple(loss for loss in manifest.lost if loss.group == partition.group)
                 held.append(
                     PartitionContents(topic, partition, files[partition.group], tails.get(partition.group), lost)
                 )

@@ -84,7 +84,9 @@ def _aborted(backup: Backup, held: PartitionContents, outcomes: Outcomes) -> Ite
         machine = read_machine(backup.directory, held)
         assert isinstance(machine, PartitionMachine)
         yield from machine.transactions
-        begun = {number: one.transaction.first_offset for number, one in machine.producers if one.transaction}
+        begun = {
+            number: producer.transaction.first_offset for number, producer in machine.producers if producer.transaction
+        }
         first = {number: offset for number, offset in begun.items() if offset is not None}
         end = machine.next_offset
     for entry in () if held.lost else read_entries(backup.directory, held):

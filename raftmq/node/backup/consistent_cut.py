@@ -230,11 +230,11 @@ class ConsistentCut:
         before = dict(self._frontier)
         tails = list(self.tails.values())
         self._number_writes(tails)
-        known = {producer_id for tail in tails for producer_id in tail.producers}
+        producer_ids = {producer_id for tail in tails for producer_id in tail.producers}
         if has_all_coordinators:
             # The coordinators were read last. A producer that they do not know has been replaced, and has finished.
             for tail in tails:
-                tail.cut = max([tail.cut, *(one.index for one in tail.steps if one.producer_id not in known)])
+                tail.cut = max([tail.cut, *(step.index for step in tail.steps if step.producer_id not in producer_ids)])
         while True:
             cuts = [tail.cut for tail in tails]
             for tail in tails:
@@ -253,8 +253,8 @@ class ConsistentCut:
         That is the producer's first transaction that enlisted the written participant and is not before the write's
         lowest possible position.
         """
-        enlisted = {producer_id: found for tail in tails for producer_id, found in tail.enlisted.items()}
-        starts = {producer_id: sorted(found) for producer_id, found in enlisted.items()}
+        enlisted = {producer_id: enlistments for tail in tails for producer_id, enlistments in tail.enlisted.items()}
+        starts = {producer_id: sorted(enlistments) for producer_id, enlistments in enlisted.items()}
         for tail in tails:
             for write in chain.from_iterable(tail.writes.values()):
                 bound = write.step.position
@@ -271,8 +271,10 @@ class ConsistentCut:
         offsets, and copies of dead letters.
         """
         while tail.steps and tail.steps[0].index <= tail.cut:
-            one = tail.steps.popleft()
-            self._frontier[one.producer_id] = max(one.step, self._frontier.get(one.producer_id, one.step))
+            tail_step = tail.steps.popleft()
+            self._frontier[tail_step.producer_id] = max(
+                tail_step.step, self._frontier.get(tail_step.producer_id, tail_step.step)
+            )
         while tail.offsets and tail.offsets[0][0] <= tail.cut:
             _, key, offset = tail.offsets.popleft()
             self._required.setdefault(key, set()).add(offset)
@@ -287,8 +289,12 @@ class ConsistentCut:
         transaction, such as a write or a commit, in the backup without its earlier steps (rule 1 in the module
         docstring).
         """
-        earlier = (one for one in reversed(tail.steps) if one.step < self._frontier.get(one.producer_id, one.step))
-        return next((one.index for one in earlier), tail.cut)
+        earlier = (
+            tail_step
+            for tail_step in reversed(tail.steps)
+            if tail_step.step < self._frontier.get(tail_step.producer_id, tail_step.step)
+        )
+        return next((tail_step.index for tail_step in earlier), tail.cut)
 
     def _last_required_offset(self, tail: Tail) -> LogIndex:
         """Return the index up to which the backup must include this log to contain the records below committed consumer

@@ -166,13 +166,13 @@ class Manifest:
         try:
             content = json.loads(text)
             checksum = content.pop("checksum")
-            found = content.pop("format")
-            if found not in (FORMAT, *_OPTIONAL.values()):
+            version = content.pop("format")
+            if version not in (FORMAT, *_OPTIONAL.values()):
                 raise NoBackup(
-                    f"the backup has format {found!r}, but this release reads up to {LOST_FORMAT}: use the release "
+                    f"the backup has format {version!r}, but this release reads up to {LOST_FORMAT}: use the release "
                     "that created it"
                 )
-            if checksum != _checksum({"format": found, **content}):
+            if checksum != _checksum({"format": version, **content}):
                 raise DamagedBackup(f"{MANIFEST} fails its checksum")
             files = tuple(FileEntry(**entry) for entry in content.pop("files"))
             missing = tuple(MissingPartition(**entry) for entry in content.pop("missing", ()))
@@ -301,8 +301,8 @@ def _read_file(path: Path, entry: FileEntry) -> Iterator[SnapshotPart]:
 
     try:
         with path.open("rb") as file:
-            magic, found = _HEADER.unpack(take(file, _HEADER.size))
-            if (magic, found) != (_MAGIC, FORMAT):
+            magic, format_version = _HEADER.unpack(take(file, _HEADER.size))
+            if (magic, format_version) != (_MAGIC, FORMAT):
                 raise DamagedBackup(f"{path} is not a backup file")
             while size < entry.bytes:
                 length, checksum = _FRAME.unpack(take(file, _FRAME.size))

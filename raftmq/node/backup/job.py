@@ -167,10 +167,10 @@ class BackupJob:
             # Transactions in the cut may have written to topics that were created since the metadata was last read.
             with_new_topics = has_moved or self._uses_transactions != had_coordinators
             stages = with_added(self._metadata.image, wanted, with_new_topics=with_new_topics)
-            known = set(wanted)
-            wanted += [partition for stage in stages for partition in stage if partition not in known]
+            already_wanted = set(wanted)
+            wanted += [partition for stage in stages for partition in stage if partition not in already_wanted]
         missing = self._settle(wanted)
-        copies = [one.state for one in sorted(wanted, key=lambda one: one.group) if isinstance(one.state, Copied)]
+        copies = [task.state for task in sorted(wanted, key=lambda task: task.group) if isinstance(task.state, Copied)]
         manifest = Manifest(
             backup_id=secrets.token_hex(16),
             raftmq_version=__version__,
@@ -199,11 +199,11 @@ class BackupJob:
             await self._take_states(stage)
         has_moved = await self._find_cut(wanted)
         # The logs of transaction coordinators are soon truncated, and a later state would make all tails longer.
-        await each([one for one in wanted if one.topic.kind is TopicKind.TRANSACTIONS], self._take_log, self.at_once)
+        await each([task for task in wanted if task.topic.kind is TopicKind.TRANSACTIONS], self._take_log, self.at_once)
         is_retaken = False
         for stage in stages:
             if is_retaken:
-                await self._take_states([one for one in stage if one.topic.kind is not TopicKind.TRANSACTIONS])
+                await self._take_states([task for task in stage if task.topic.kind is not TopicKind.TRANSACTIONS])
             is_retaken = any(await each(stage, self._take_log, self.at_once)) or is_retaken
         return await self._find_cut(wanted) or has_moved
 
@@ -246,9 +246,9 @@ class BackupJob:
             async with self._locating:
                 async for log, _ in self._catch_up(self._placement):
                     self._placement = log
-            for one in tasks:
-                if (found := self._placement.image.partition(one.partition.group)) is not None:
-                    _, one.partition = found
+            for task in tasks:
+                if (topic_and_partition := self._placement.image.partition(task.partition.group)) is not None:
+                    _, task.partition = topic_and_partition
 
     def _settle(self, wanted: Iterable[PartitionTask]) -> tuple[MissingPartition, ...]:
         """Discard the backup files of partitions that were deleted during the backup or could not be read, and return
@@ -258,21 +258,21 @@ class BackupJob:
         """
         image = self._metadata.image
         missing = list[MissingPartition]()
-        for one in wanted:
-            if one.group not in image.groups:
-                self._enter(one, Gone())
-            elif not isinstance(one.state, Copied):
-                problem = one.state.problem if isinstance(one.state, Unreadable) else NOT_THERE
-                missing.append(MissingPartition(one.group, one.topic.name, one.partition.partition, problem))
-            if not isinstance(one.state, Copied):
-                self._out.discard(one.group)
+        for task in wanted:
+            if task.group not in image.groups:
+                self._enter(task, Gone())
+            elif not isinstance(task.state, Copied):
+                problem = task.state.problem if isinstance(task.state, Unreadable) else NOT_THERE
+                missing.append(MissingPartition(task.group, task.topic.name, task.partition.partition, problem))
+            if not isinstance(task.state, Copied):
+                self._out.discard(task.group)
         return tuple(sorted(missing, key=lambda partition: partition.group))
 
     # -- partitions --------------------------------------------------------------------------------------------------
 
-    def _enter(self, one: PartitionTask, state: State) -> None:
-        before = one.state
-        one.state = state
+    def _enter(self, task: PartitionTask, state: State) -> None:
+        before = task.state
+        task.state = state
         self.progress.states += isinstance(state, StateRead | Copied) - isinstance(before, StateRead | Copied)
         self.progress.done += isinstance(state, Copied) - isinstance(before, Copied)
         self.on_progress(self.progress)
@@ -280,15 +280,15 @@ class BackupJob:
     async def _take_states(self, stage: Sequence[PartitionTask]) -> None:
         """Read the state snapshots of these partitions. Failed reads are retried together for a while."""
         now = asyncio.get_running_loop().time
-        left = [one for one in stage if one.is_readable]
+        left = [task for task in stage if task.is_readable]
         until = inf
         while True:
-            for one in left:
-                self._enter(one, Pending())
+            for task in left:
+                self._enter(task, Pending())
             ends = await self._find_ends(left)
-            await each(ends.items(), lambda found: self._take_state(*found), self.at_once)
+            await each(ends.items(), lambda task_and_end: self._take_state(*task_and_end), self.at_once)
             # The time counts from the first failure, because a slow destination can make the first attempt long.
-            left = [one for one in left if isinstance(one.state, Unreadable)]
+            left = [task for task in left if isinstance(task.state, Unreadable)]
             until = min(until, now() + TIMEOUT_S)
             self.progress.waiting_for = left[0].name if left else ""
             self.on_progress(self.progress)
@@ -301,60 +301,60 @@ class BackupJob:
         """Request the log ends in bulk, and then separately for each partition that the answer leaves out. Partitions
         without a result become `Gone` or `Unreadable`.
         """
-        known: Mapping[int, tuple[int, bytes]] = {}
+        log_ends: Mapping[int, tuple[int, bytes]] = {}
         with suppress(RaftmqError):  # Older nodes lack the method. Other errors recur in the separate requests.
-            known = await self.source.log_ends([one.group for one in stage])
-        ends = await each(stage, lambda one: self._find_end(one, known.get(one.group)), ENDS_AT_ONCE)
-        return {one: end for one, end in zip(stage, ends, strict=True) if end is not None}
+            log_ends = await self.source.log_ends([task.group for task in stage])
+        ends = await each(stage, lambda task: self._find_end(task, log_ends.get(task.group)), ENDS_AT_ONCE)
+        return {task: end for task, end in zip(stage, ends, strict=True) if end is not None}
 
-    async def _find_end(self, one: PartitionTask, known: tuple[int, bytes] | None) -> _LogEnd | None:
+    async def _find_end(self, task: PartitionTask, known_end: tuple[int, bytes] | None) -> _LogEnd | None:
         try:
             async with asyncio.timeout(END_WITHIN_S):
-                index, chain = known or (await self.source.log_end(one.group), b"")
-            await self.source.learn(one.nodes)
+                index, chain = known_end or (await self.source.log_end(task.group), b"")
+            await self.source.learn(task.nodes)
         except TimeoutError:
-            nodes = ", ".join(map(str, sorted(one.nodes)))
-            self._enter(one, Unreadable(f"it has no leader; its replicas are on node {nodes}"))
+            nodes = ", ".join(map(str, sorted(task.nodes)))
+            self._enter(task, Unreadable(f"it has no leader; its replicas are on node {nodes}"))
         except RaftmqError as error:
-            self._enter(one, _after(error))
+            self._enter(task, _after(error))
         else:
             return _LogEnd(LogIndex(index), chain)
         return None
 
-    async def _take_state(self, one: PartitionTask, end: _LogEnd) -> None:
+    async def _take_state(self, task: PartitionTask, end: _LogEnd) -> None:
         """Read the partition's state from any replica that has every record acknowledged so far. The preferred leader
         is asked last."""
-        earlier = self._out.earlier(one.group) if one.may_extend else None
-        if earlier is not None and await self._logs.can_fill_gap(one.group, earlier):
+        earlier = self._out.earlier(task.group) if task.may_extend else None
+        if earlier is not None and await self._logs.can_fill_gap(task.group, earlier):
             earlier = None
-            one.may_extend = False
+            task.may_extend = False
         state: State
         if earlier is not None and (earlier.head.meta.index, earlier.head.chain) == end:
             file = earlier.reuse()
-            entry = file.finish(one.topic.name, one.partition.partition, end.last_index)
+            entry = file.finish(task.topic.name, task.partition.partition, end.last_index)
             state = Copied(file, earlier.head, entry, earlier.lost)
         else:
-            for node in [*one.nodes[1:], one.nodes[0]]:
+            for node in [*task.nodes[1:], task.nodes[0]]:
                 try:
-                    state = await self._state_from(one, end.last_index, node, earlier)
+                    state = await self._state_from(task, end.last_index, node, earlier)
                     break
                 except RaftmqError as error:
                     state = Unreadable(error.message)
         if not isinstance(state, Unreadable):
             self._cut_ms = max(self._cut_ms, self.now_ms())
-        self._enter(one, state)
+        self._enter(task, state)
 
     async def _state_from(
-        self, one: PartitionTask, at_least: LogIndex, node: NodeId, earlier: EarlierCopy | None
+        self, task: PartitionTask, at_least: LogIndex, node: NodeId, earlier: EarlierCopy | None
     ) -> StateRead | Copied:
         digest = StateDigest()
         end: SnapshotEnd | None = None
-        async with aclosing(self.source.read_state(one.group, at_least, node)) as stream:
+        async with aclosing(self.source.read_state(task.group, at_least, node)) as stream:
             first = await anext(stream, None)
             if first is None or not isinstance(head := _decoded(first), SnapshotHead):
                 raise Unavailable(f"node {node} sent a snapshot without a header")
             earlier = earlier if earlier is not None and _can_extend(earlier, head) else None
-            file = self._out.create(one.group) if earlier is None else earlier.extend()
+            file = self._out.create(task.group) if earlier is None else earlier.extend()
             # A compacted partition arrives whole, with its log.
             log = IncomingSnapshot(Generation(1), head, PartitionMachine) if head.base and not earlier else None
             await file.add(head)
@@ -379,22 +379,22 @@ class BackupJob:
             return StateRead(file, head, earlier)
         if log.next_index != last + 1 or (log.end.term, log.end.chain) != (head.meta.term, head.chain):
             raise DataLoss("the log entries received for a partition's backup do not end where its snapshot ends")
-        return Copied(file, head, file.finish(one.topic.name, one.partition.partition, last))
+        return Copied(file, head, file.finish(task.topic.name, task.partition.partition, last))
 
-    async def _take_log(self, one: PartitionTask) -> bool:
+    async def _take_log(self, task: PartitionTask) -> bool:
         """Copy a partition's log up to the index of its state snapshot. Returns whether the snapshot had to be read
         again."""
         for taken in range(RETAKEN_MAX):
-            if isinstance(one.state, StateRead):
+            if isinstance(task.state, StateRead):
                 try:
-                    self._enter(one, await self._logs.copy(one, one.state) or Pending())
+                    self._enter(task, await self._logs.copy(task, task.state) or Pending())
                 except RaftmqError as error:
-                    self._enter(one, _after(error))
-            if not isinstance(one.state, Pending):
+                    self._enter(task, _after(error))
+            if not isinstance(task.state, Pending):
                 return taken > 0
-            await self._take_states([one])
+            await self._take_states([task])
         problem = "retention deletes its oldest records faster than they can be copied: increase the retention"
-        self._enter(one, Unreadable(problem))
+        self._enter(task, Unreadable(problem))
         return True
 
     # -- the consistent cut ------------------------------------------------------------------------------------------
@@ -415,8 +415,8 @@ class BackupJob:
         if not self._cut.needs_round():
             return False
         for _ in range(ROUNDS_MAX):
-            for stage in sorted({one.stage for one in wanted}):
-                await self._take_tails([one for one in wanted if one.stage == stage and one.is_readable])
+            for stage in sorted({task.stage for task in wanted}):
+                await self._take_tails([task for task in wanted if task.stage == stage and task.is_readable])
             self._track(wanted)
             self._cut_ms = max(self._cut_ms, self.now_ms())
             if self._cut.advance(has_all_coordinators=_has_all_coordinators(wanted)):
@@ -429,7 +429,7 @@ class BackupJob:
         """Register each partition whose state snapshot has been read with ``ConsistentCut``, which chooses where its
         log ends in the backup so that no transaction is split.
         """
-        tails = [_tail(one).tail for one in wanted if one.is_readable]
+        tails = [_tail(task).tail for task in wanted if task.is_readable]
         self._cut.tails = {tail.key: tail for tail in tails}
 
     async def _take_tails(self, stage: Sequence[PartitionTask]) -> None:
@@ -438,25 +438,29 @@ class BackupJob:
         """
         ends = await self._find_ends(stage)
         copied = dict(
-            zip(ends, await each(ends.items(), lambda found: self._copy_tail(*found), self.at_once), strict=True)
+            zip(
+                ends,
+                await each(ends.items(), lambda task_and_end: self._copy_tail(*task_and_end), self.at_once),
+                strict=True,
+            )
         )
-        failed = [one for one in stage if not (copied.get(one) or isinstance(one.state, Gone))]
-        for one in failed:
-            self._enter(one, Pending())
+        failed = [task for task in stage if not (copied.get(task) or isinstance(task.state, Gone))]
+        for task in failed:
+            self._enter(task, Pending())
         await self._take_states(failed)
         await each(failed, self._take_log, self.at_once)
-        for one in failed:
-            if one.is_readable:
-                _tail(one).tail.assume_dependencies()
+        for task in failed:
+            if task.is_readable:
+                _tail(task).tail.assume_dependencies()
 
-    async def _copy_tail(self, one: PartitionTask, end: _LogEnd) -> bool:
+    async def _copy_tail(self, task: PartitionTask, end: _LogEnd) -> bool:
         """Copy and replay the log entries that follow a partition's state snapshot, up to `end`. Returns False if they
         cannot be read.
         """
-        copy = _tail(one)
+        copy = _tail(task)
         while (first := LogIndex(copy.tail.machine.applied_index + 1)) <= end.last_index:
             try:
-                entries = await self._read(one.group, first, end.last_index)
+                entries = await self._read(task.group, first, end.last_index)
             except RaftmqError:
                 return False
             if not entries:
@@ -467,9 +471,9 @@ class BackupJob:
                 try:
                     copy.tail.apply(entry)
                 except PoisonEntry as error:
-                    raise NoBackup(f"this raftmq cannot read {one.name}, and may be too old: {error}") from error
+                    raise NoBackup(f"this raftmq cannot read {task.name}, and may be too old: {error}") from error
                 copy.chain = entry.chain
-            copy.file = copy.file or self._out.create(one.group, is_tail=True)
+            copy.file = copy.file or self._out.create(task.group, is_tail=True)
             await copy.file.add(SnapshotEntries(entries))
         return True
 
@@ -478,12 +482,12 @@ class BackupJob:
         does not need for transactional consistency.
         """
         kept = []
-        for one in sorted(wanted, key=lambda one: one.group):
-            copy = one.state.tail if isinstance(one.state, Copied) else None
+        for task in sorted(wanted, key=lambda task: task.group):
+            copy = task.state.tail if isinstance(task.state, Copied) else None
             if copy and copy.file and copy.tail.cut > copy.tail.start:
-                kept.append(copy.file.finish(one.topic.name, one.partition.partition, copy.tail.cut))
+                kept.append(copy.file.finish(task.topic.name, task.partition.partition, copy.tail.cut))
             else:
-                self._out.discard(one.group, is_tail=True)
+                self._out.discard(task.group, is_tail=True)
         return tuple(kept)
 
     # -- reading -----------------------------------------------------------------------------------------------------
@@ -510,14 +514,14 @@ def _after(error: RaftmqError) -> Gone | Unreadable:
     return Gone() if isinstance(error, NotFound) else Unreadable(error.message)
 
 
-def _tail(one: PartitionTask) -> TailCopy:
-    state = one.state
+def _tail(task: PartitionTask) -> TailCopy:
+    state = task.state
     assert isinstance(state, StateRead | Copied)
     if state.tail is None:
-        machine = read_state(state.file.parts(), one.topic.kind, one.name)
-        tail = Tail(TopicPartition(one.topic.topic_id, one.partition.partition), one.stage, machine)
+        machine = read_state(state.file.parts(), task.topic.kind, task.name)
+        tail = Tail(TopicPartition(task.topic.topic_id, task.partition.partition), task.stage, machine)
         state.tail = TailCopy(tail, state.head.chain)
-    state.tail.tail.stage = one.stage
+    state.tail.tail.stage = task.stage
     return state.tail
 
 
@@ -528,7 +532,7 @@ def _can_extend(earlier: EarlierCopy, head: SnapshotHead) -> bool:
 
 
 def _has_all_coordinators(wanted: Iterable[PartitionTask]) -> bool:
-    return all(one.is_readable for one in wanted if one.topic.kind is TopicKind.TRANSACTIONS)
+    return all(task.is_readable for task in wanted if task.topic.kind is TopicKind.TRANSACTIONS)
 
 
 def _take_metadata(log: MetadataLog, part: SnapshotPart) -> SnapshotPart:

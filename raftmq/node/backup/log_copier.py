@@ -70,20 +70,20 @@ class LogCopier:
         lost: list[LostRecords] = []
         if earlier is not None:
             at = _Position(earlier.head.meta.index, earlier.head.chain)
-            lost = [one for one in earlier.lost if one.last_index >= head.raft_start]
+            lost = [loss for loss in earlier.lost if loss.last_index >= head.raft_start]
         if at.index + 1 < (suspect := self._failed_at.pop(task.group, LogIndex(0))) <= last:
             await self._read_or_loss(task.group, suspect, suspect)
         while at.index < last:
-            found = await self._read_or_loss(task.group, LogIndex(at.index + 1), last)
-            if isinstance(found, Mapping):
-                if int(found["lost_last_index"]) >= last:
+            entries_or_loss = await self._read_or_loss(task.group, LogIndex(at.index + 1), last)
+            if isinstance(entries_or_loss, Mapping):
+                if int(entries_or_loss["lost_last_index"]) >= last:
                     return None
-                await self._pass_loss(task, state, at, found, lost)
-            elif not found:
+                await self._pass_loss(task, state, at, entries_or_loss, lost)
+            elif not entries_or_loss:
                 task.may_extend &= earlier is None or not head.base  # Only a whole copy holds back compaction.
                 return None
-            elif at.advance(found):
-                await state.file.add(SnapshotEntries(found))
+            elif at.advance(entries_or_loss):
+                await state.file.add(SnapshotEntries(entries_or_loss))
             else:
                 break
         if (at.index, at.chain) == (last, head.chain):
@@ -96,7 +96,7 @@ class LogCopier:
 
     async def can_fill_gap(self, group: GroupId, earlier: EarlierCopy) -> bool:
         """Return whether entries that an earlier copy lacks can be read again. Raises nothing."""
-        for index in [LogIndex(one.first_index) for one in earlier.lost[:PROBED_MAX]]:
+        for index in [LogIndex(loss.first_index) for loss in earlier.lost[:PROBED_MAX]]:
             try:
                 if await self._read(group, index, index):
                     return True
@@ -124,7 +124,7 @@ class LogCopier:
         last, next_offset, began = int(loss["lost_last_index"]), int(loss["lost_next_offset"]), at.index
         while at.index < last:
             saved = await self._destination.salvage(task.group, LogIndex(at.index + 1))
-            if not (entries := tuple(takewhile(lambda one: one.index <= last, saved))) or not at.advance(entries):
+            if not (entries := tuple(takewhile(lambda entry: entry.index <= last, saved))) or not at.advance(entries):
                 break
             await state.file.add(SnapshotEntries(entries))
         if at.index > began:

@@ -19,7 +19,7 @@ class GapFiller:
     """Takes the entries of one partition's backup in order, and returns those of the restored log."""
 
     def __init__(self, head: SnapshotHead, lost: Sequence[LostRecords]) -> None:
-        self._gap_ends = {one.last_index for one in lost}
+        self._gap_ends = {loss.last_index for loss in lost}
         self._index: int = head.raft_start
         self._offset: int = head.anchor.offset
 

@@ -57,7 +57,7 @@ def export_topic(
     `on_progress` is called with the number of records so far. Raises NoBackup, DamagedBackup and OSError.
     """
     partitions = [held for held in backup.partitions if held.topic.name == topic]
-    missing = [one for one in backup.missing if one.topic == topic]
+    missing = [absence for absence in backup.missing if absence.topic == topic]
     if not partitions and not missing:
         raise NoBackup(f"the backup has no topic {topic!r}: 'raftmq verify' lists its topics")
     if backup.metadata.image.topics[topic].kind is not TopicKind.RECORDS:
@@ -68,7 +68,9 @@ def export_topic(
         for held in partitions:
             number = held.partition.partition
             malformed = list[int]()
-            yield from ((number, one) for one in committed_records(backup, held, result.outcomes, malformed.append))
+            yield from (
+                (number, record) for record in committed_records(backup, held, result.outcomes, malformed.append)
+            )
             result.malformed += [(number, offset) for offset in malformed]
 
     unfinished = path.with_name(f".{path.name}.{secrets.token_hex(4)}")
@@ -94,7 +96,9 @@ def _row_groups(records: Iterable[tuple[int, Placed]]) -> Iterator[list[tuple[An
     for partition, (offset, wall_ms, record) in records:
         key = record.key if record.HasField("key") else None
         value = record.value if record.HasField("value") else None
-        headers = [(one.name, None if one.no_value and not one.value else one.value) for one in record.headers]
+        headers = [
+            (header.name, None if header.no_value and not header.value else header.value) for header in record.headers
+        ]
         appended_ms = record.source_append_time_ms or wall_ms
         rows.append((partition, offset, record.timestamp_ms or None, appended_ms, key, value, headers))
         size += _ROW_OVERHEAD_BYTES + record.ByteSize() + _HEADER_OVERHEAD_BYTES * len(headers)

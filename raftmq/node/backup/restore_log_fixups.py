@@ -81,8 +81,8 @@ def adapt(
         case TransactionsMachine():
             changes = list(_coordinator_changes(machine, outcomes))
             for first in range(0, len(changes), CHANGES_AT_ONCE):
-                some = transactions.Changes(tuple(changes[first : first + CHANGES_AT_ONCE]))
-                log.add(EntryKind.COMMAND, transactions.version_of(some), transactions.encode(some))
+                batch = transactions.Changes(tuple(changes[first : first + CHANGES_AT_ONCE]))
+                log.add(EntryKind.COMMAND, transactions.version_of(batch), transactions.encode(batch))
         case PartitionMachine():
             for producer_id, producer in sorted(machine.producers, key=lambda item: item[0]):
                 if producer.transaction is not None:
@@ -144,7 +144,8 @@ def regrouped(
     are beyond `ends`, the ends of the restored partitions, as consumers would otherwise skip the next records."""
     changes: list[tuple[str, groups.Change]] = []
     offsets = {
-        name: {key: one.position for key, one in group.offsets.items()} for name, group in machine.groups.items()
+        name: {key: committed.position for key, committed in group.offsets.items()}
+        for name, group in machine.groups.items()
     }
     for (name, producer_id), producer in sorted(machine.producers.items(), key=lambda item: item[0]):
         if name not in machine.groups or not (pending := machine.groups[name].pending.of(producer_id)):
@@ -153,7 +154,7 @@ def regrouped(
         epoch, number = commit or (producer.epoch, 0)
         changes.append((name, groups.EndTransaction(producer_id, epoch, bool(commit), epoch > producer.epoch, number)))
         for key, position in pending.items() if commit else ():
-            offsets[name][key] = max(position, offsets[name].get(key, position), key=lambda one: one.offset)
+            offsets[name][key] = max(position, offsets[name].get(key, position), key=lambda position: position.offset)
     for name, group in sorted(machine.groups.items()):
         changes += [(name, groups.Expire(member_id, "the cluster was restored")) for member_id in sorted(group.members)]
         ahead = tuple(

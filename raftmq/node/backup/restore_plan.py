@@ -53,9 +53,9 @@ class RestorePlan:
     """How the transactions that are open in the backup end."""
 
     def members(self, group: GroupId) -> Membership:
-        found = self.image.partition(group)
-        assert found is not None
-        return Membership(frozenset(found[1].replicas))
+        topic_and_partition = self.image.partition(group)
+        assert topic_and_partition is not None
+        return Membership(frozenset(topic_and_partition[1].replicas))
 
 
 def plan(
@@ -115,11 +115,11 @@ def _disks(backup_id: str, restore_id: str, cluster: ClusterConfig) -> dict[Node
         for view in views
     ]
     text = json.dumps([PLAN, CLUSTER_VERSION, backup_id, restore_id, cluster.seed_digest.hex(), nodes])
-    found = {}
+    disks = {}
     for view in views:
         digest = blake2b(f"{view.node_id} {text}".encode(), digest_size=8).digest()
-        found[view.node_id] = ReplicaId(view.node_id, StoreId(int.from_bytes(digest, "big") >> 1 or 1))
-    return found
+        disks[view.node_id] = ReplicaId(view.node_id, StoreId(int.from_bytes(digest, "big") >> 1 or 1))
+    return disks
 
 
 def _end_operations(story: _EventLog, wall_ms: int) -> None:
@@ -138,8 +138,10 @@ def _replace_nodes(story: _EventLog, cluster: ClusterConfig, disks: Mapping[Node
     """Register the nodes of cluster.yml with their new disks, and remove all other nodes. Nodes that were drained or
     fenced are taken back into use."""
     for node in sorted(story.image.nodes.keys() - disks.keys()):
-        known = story.image.nodes[node]
-        _operate(story, OperationKind.REMOVE_NODE, known.id, (known.peer_host, known.peer_port), wall_ms)
+        node_record = story.image.nodes[node]
+        _operate(
+            story, OperationKind.REMOVE_NODE, node_record.id, (node_record.peer_host, node_record.peer_port), wall_ms
+        )
     for node, disk in sorted(disks.items()):
         known_before = story.image.nodes.get(node)
         story.add(registration(cluster.node(node), disk, BootCount(0)))  # the node reports its version later

@@ -150,8 +150,13 @@ def check_room(backup: Backup, plan: RestorePlan, directories: Mapping[NodeId, P
     needed: Counter[int] = Counter()
     for node, directory in directories.items():
         existing = next(path for path in (directory, *directory.absolute().parents) if path.exists())
-        own = (one for one in backup.partitions if plan.disks[node] in plan.members(one.partition.group).all)
-        files = [backup.manifest.files[0], *(file for one in own for file in (one.file, one.tail) if file is not None)]
+        node_partitions = (
+            copy for copy in backup.partitions if plan.disks[node] in plan.members(copy.partition.group).all
+        )
+        files = [
+            backup.manifest.files[0],
+            *(file for copy in node_partitions for file in (copy.file, copy.tail) if file is not None),
+        ]
         needed[device := existing.stat().st_dev] += sum(file.bytes for file in files)
         if needed[device] > (free := shutil.disk_usage(existing).free):
             raise StorageRefused(

@@ -72,17 +72,17 @@ def with_added(
     search for a consistent cut keeps up to date. Topics that were created during the backup are left out, unless
     `with_new_topics` is set.
     """
-    known = {one.partition.group: one for one in taken}
-    topics = {one.topic.topic_id for one in taken}
+    tasks_by_group = {task.partition.group: task for task in taken}
+    topics = {task.topic.topic_id for task in taken}
     stages: list[list[PartitionTask]] = []
     for stage in in_stages(image):
         is_later = any(stages)
         stages.append([])
-        for one in stage:
-            if (old := known.get(one.partition.group)) is not None:
-                old.stage = one.stage
+        for task in stage:
+            if (old := tasks_by_group.get(task.partition.group)) is not None:
+                old.stage = task.stage
                 if is_later and old.topic.kind is not TopicKind.TRANSACTIONS:
                     stages[-1].append(old)
-            elif with_new_topics or one.topic.topic_id in topics:
-                stages[-1].append(one)
+            elif with_new_topics or task.topic.topic_id in topics:
+                stages[-1].append(task)
     return [stage for stage in stages if stage]

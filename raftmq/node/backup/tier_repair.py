@@ -66,16 +66,16 @@ class _Log:
 
     def object_of(self, segment: RemoteSegment) -> bytes:
         """Return the segment's object, or no bytes if the log lacks some of its entries."""
-        found = []
+        entries = []
         while (entry := self._next or next(self._entries, None)) is not None:
             self._next = entry if entry.index > segment.last_index else None
             if self._next is not None:
                 break
             if entry.index >= segment.first_index:
-                found.append(entry)
-        if len(found) != segment.last_index - segment.first_index + 1:
+                entries.append(entry)
+        if len(entries) != segment.last_index - segment.first_index + 1:
             return b""
         try:
-            return segment_object.rebuild(segment, found)
+            return segment_object.rebuild(segment, entries)
         except CorruptEntry as error:
             raise DamagedBackup(str(error)) from error

@@ -239,7 +239,7 @@ class _Resolver:
                 self._outdated.add(name)
         self._decide_by_markers(producer_id, name, producer, undecided)
         if producer.coordinator and any(
-            one.position > producer.coordinator.position for one in producer.steps.values()
+            step.position > producer.coordinator.position for step in producer.steps.values()
         ):
             self._outdated.add(name)
             self._unverified.add(name)
@@ -249,9 +249,11 @@ class _Resolver:
     ) -> None:
         """Commit the transactions for which the coordinator's backup has no decision, but another participant has a
         commit marker."""
-        known = {decision.end for decision in producer.decisions if decision.participants}
+        decided_ends = {decision.end for decision in producer.decisions if decision.participants}
         for where, (epoch, number) in undecided.items():
-            ends = [end for end in producer.markers if (epoch, number) < end <= (epoch + 1, 0) and end not in known]
+            ends = [
+                end for end in producer.markers if (epoch, number) < end <= (epoch + 1, 0) and end not in decided_ends
+            ]
             if producer.coordinator is not None:
                 # If the epoch stays, the ends that the coordinator has passed may be those of earlier transactions.
                 ends = [end for end in ends if not end.number or end > producer.coordinator.position]

@@ -184,11 +184,13 @@ class AccessService:
         self, request: access_pb2.ListUsersRequest, context: CallContext
     ) -> access_pb2.ListUsersResponse:
         await self._view.until_replayed(context)
-        known = self._view.image.users
-        users = [access_pb2.User(name=name, scram_credentials=_credentials(known, name)) for name in known.names()]
+        user_table = self._view.image.users
+        users = [
+            access_pb2.User(name=name, scram_credentials=_credentials(user_table, name)) for name in user_table.names()
+        ]
         for user in users:
-            if request.include_verifiers and user.name in known.by_name:
-                for verifier in known.by_name[user.name].verifiers:
+            if request.include_verifiers and user.name in user_table.by_name:
+                for verifier in user_table.by_name[user.name].verifiers:
                     user.verifiers.add(**asdict(verifier))
         return access_pb2.ListUsersResponse(
             header=self._view.controller_header(), users=users, has_verifiers=request.include_verifiers
@@ -263,8 +265,8 @@ class AccessService:
         """Return the existing ACL rules that have the same users and resource names as the rules in `wanted`."""
         users = self._view.image.rules
         keys = dict.fromkeys(rule.key for rule in wanted)
-        found = (users[user].by_name.get((resource, name)) for user, resource, name in keys if user in users)
-        return [rule_to_proto(rule) for rule in found if rule is not None]
+        rules = (users[user].by_name.get((resource, name)) for user, resource, name in keys if user in users)
+        return [rule_to_proto(rule) for rule in rules if rule is not None]
 
     async def list_rules(
         self, request: rules_pb2.ListRulesRequest, context: CallContext
@@ -284,7 +286,11 @@ class AccessService:
 
 def _credentials(users: Users, name: str) -> list[access_pb2.ScramCredential]:
     verifiers = (users.verifier(name, mechanism) for mechanism in MECHANISMS)
-    return [access_pb2.ScramCredential(mechanism=one.mechanism, iterations=one.iterations) for one in verifiers if one]
+    return [
+        access_pb2.ScramCredential(mechanism=verifier.mechanism, iterations=verifier.iterations)
+        for verifier in verifiers
+        if verifier
+    ]
 
 
 def _key_info(key: AccessKeyMade, seeds: Sequence[str]) -> access_pb2.AccessKey:

@@ -103,8 +103,8 @@ class Offsets:
         def merge(answers: Answers[int, broker_pb2.PartitionOffsets]) -> list[broker_pb2.PartitionOffsets]:
             return (answered(answers) if request.as_far_as_known else []) or complete(answers)
 
-        found = await fan_out(request.partitions, bounds, merge, never if request.as_far_as_known else is_error)
-        return broker_pb2.ListOffsetsResponse(header=self._view.header(), partitions=found)
+        offsets = await fan_out(request.partitions, bounds, merge, never if request.as_far_as_known else is_error)
+        return broker_pb2.ListOffsetsResponse(header=self._view.header(), partitions=offsets)
 
     async def _bounds(
         self, partition: PartitionRecord, at_ms: int | None, position: int | None, context: CallContext
@@ -210,8 +210,8 @@ class Producers:
         async def remembered(number: int) -> broker_pb2.PartitionProducers:
             return await self._producer_page(topic.partitions[number], page, context)
 
-        found = await fan_out(request.partitions, remembered, complete, is_error)
-        return self._page_of(page, found, False)
+        producers = await fan_out(request.partitions, remembered, complete, is_error)
+        return self._page_of(page, producers, False)
 
     def _merge(
         self, page: _Page, answers: Answers[SubRequest, broker_pb2.DescribeProducersResponse]
@@ -221,17 +221,19 @@ class Producers:
         Once a page is full, all later partitions are left for the next page, whichever node leads them.
         """
         pages = complete(answers)
-        found: dict[int, broker_pb2.PartitionProducers] = {}
+        by_partition: dict[int, broker_pb2.PartitionProducers] = {}
         for (part, _), answer in zip(answers, pages, strict=True):
-            found |= {number: broker_pb2.PartitionProducers(partition=number) for number in part.request.partitions}
-            found |= {partition.partition: partition for partition in answer.partitions}
+            by_partition |= {
+                number: broker_pb2.PartitionProducers(partition=number) for number in part.request.partitions
+            }
+            by_partition |= {partition.partition: partition for partition in answer.partitions}
         is_cut = any(answer.HasField("next") for answer in pages)
-        return self._page_of(page, [found[number] for number in sorted(found)], is_cut)
+        return self._page_of(page, [by_partition[number] for number in sorted(by_partition)], is_cut)
 
     def _page_of(
-        self, page: _Page, found: list[broker_pb2.PartitionProducers], is_cut: bool
+        self, page: _Page, candidates: list[broker_pb2.PartitionProducers], is_cut: bool
     ) -> broker_pb2.DescribeProducersResponse:
-        partitions, following = page.cut(found, is_cut)
+        partitions, following = page.cut(candidates, is_cut)
         return broker_pb2.DescribeProducersResponse(header=self._view.header(), partitions=partitions, next=following)
 
     async def _producer_page(
@@ -295,23 +297,23 @@ class _Page:
         be returned, to show that another page follows.
         """
         behind = self.producer if partition == self.partition else 0
-        known = machine.producers
+        producers = machine.producers
         if not self.only:
-            return known.following(behind, self.size + 1)
-        state = known.get(self.only, machine.log_tick)
+            return producers.following(behind, self.size + 1)
+        state = producers.get(self.only, machine.log_tick)
         return [(self.only, state)] if state is not None and self.only > behind else []
 
     def cut(
-        self, found: list[broker_pb2.PartitionProducers], more: bool
+        self, partitions: list[broker_pb2.PartitionProducers], more: bool
     ) -> tuple[list[broker_pb2.PartitionProducers], broker_pb2.ProducerPosition | None]:
         """Return the producers that fit on the page, and a cursor if more follow.
 
-        `more` means that `found` is already truncated.
+        `more` means that `partitions` is already truncated.
         """
         kept: list[broker_pb2.PartitionProducers] = []
         end: broker_pb2.ProducerPosition | None = None
         room = self.size
-        for entry in found:
+        for entry in partitions:
             if room == 0 and (more or entry.producers):
                 return kept, end
             fits = entry.producers[:room]

@@ -117,8 +117,8 @@ class OperationService:
     async def list_operations(
         self, _request: cluster_pb2.ListOperationsRequest, _context: CallContext
     ) -> cluster_pb2.ListOperationsResponse:
-        known = [self._described(operation) for _, operation in sorted(self._view.image.operations.items())]
-        return cluster_pb2.ListOperationsResponse(header=self._view.controller_header(), operations=known)
+        operations = [self._described(operation) for _, operation in sorted(self._view.image.operations.items())]
+        return cluster_pb2.ListOperationsResponse(header=self._view.controller_header(), operations=operations)
 
     async def get_operation(
         self, request: cluster_pb2.GetOperationRequest, _context: CallContext
@@ -347,9 +347,9 @@ class BackupService:
         group_id = GroupId(request.group_id)
         first = LogIndex(request.first_index)
         last = LogIndex(request.last_index)
-        found = await self._copies.entries(group_id, first, last, request.max_bytes or PART_BYTES)
-        part = encode_part(found.entries).SerializeToString() if found.entries.entries else b""
-        return backup_pb2.ReadLogResponse(header=self._view.header(group_id), part=part, start_index=found.start)
+        log_range = await self._copies.entries(group_id, first, last, request.max_bytes or PART_BYTES)
+        part = encode_part(log_range.entries).SerializeToString() if log_range.entries.entries else b""
+        return backup_pb2.ReadLogResponse(header=self._view.header(group_id), part=part, start_index=log_range.start)
 
     async def read_state(self, _calls: CallDispatcher, stream: Stream) -> None:
         """Serve a ReadState stream, which takes one request and sends a replica's state back in chunks."""

@@ -126,8 +126,8 @@ class OtherNodes:
 
 def removed_nodes(image: MetadataImage) -> list[NodeId]:
     """Return the nodes that an operator removed and has not added back. cluster.yml may still list them."""
-    known = image.nodes.keys() | image.addresses().keys()
-    return sorted({replica.node for replica in image.removed} - known)
+    present = image.nodes.keys() | image.addresses().keys()
+    return sorted({replica.node for replica in image.removed} - present)
 
 
 def chain_at(replica: Replica, index: LogIndex, store: Store) -> bytes | None:
@@ -166,7 +166,7 @@ def _backlog_throttles(backpressure: Backpressure, image: MetadataImage, now: Ti
     """Return one throttle report for each topic and each of its lagging consumer groups or work queues, where a backlog
     limit has recently caused records to be delayed, rejected or dropped.
     """
-    found: dict[tuple[str, NamedGroup | None, str], cluster_pb2.Restraint] = {}
+    restraints: dict[tuple[str, NamedGroup | None, str], cluster_pb2.Restraint] = {}
     for (group, queue), full in sorted(backpressure.full.items()):
         partition_of = image.groups.get(group)
         if partition_of is None or now - full.at >= RECENT_MS:
@@ -174,11 +174,11 @@ def _backlog_throttles(backpressure: Backpressure, image: MetadataImage, now: Ti
             continue
         topic, partition = partition_of
         behind = NamedGroup(QUEUE_GROUP, queue) if queue else backpressure.behind(group)
-        said = found.setdefault((topic, behind, full.what), cluster_pb2.Restraint(topic=topic, refuses=True))
-        said.partitions.append(partition)
-        said.group = behind.name if behind else ""
-        said.cause = _cause(topic, behind, full, is_own=bool(queue))
-    return list(found.values())
+        restraint = restraints.setdefault((topic, behind, full.what), cluster_pb2.Restraint(topic=topic, refuses=True))
+        restraint.partitions.append(partition)
+        restraint.group = behind.name if behind else ""
+        restraint.cause = _cause(topic, behind, full, is_own=bool(queue))
+    return list(restraints.values())
 
 
 def _cause(topic: str, behind: NamedGroup | None, full: Full, *, is_own: bool) -> str:
@@ -431,5 +431,5 @@ def _groups_of(topic: str, image: MetadataImage) -> list[GroupId]:
     """Return a topic's Raft groups, or none for an unknown topic. The empty name selects the metadata Raft group."""
     if not topic:
         return [CONTROLLER_GROUP]
-    found = image.topics.get(topic)
-    return [] if found is None else [partition.group for partition in found.partitions]
+    topic_record = image.topics.get(topic)
+    return [] if topic_record is None else [partition.group for partition in topic_record.partitions]

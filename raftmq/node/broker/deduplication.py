@@ -74,10 +74,10 @@ class ProduceOnce:
         present = self._producing.parts(request, topic, len(topic.partitions))
         ways = [self._producing.parts(request, topic, count) for count in former_counts(topic, self._clock.wall_ms())]
         ways = [way for way in ways if _places(way) != _places(present)]
-        known = [await self._known(way, context) for way in ways]
-        if not any(known) or max(known) <= await self._known(present, context):
+        counts = [await self._known(way, context) for way in ways]
+        if not any(counts) or max(counts) <= await self._known(present, context):
             return present
-        return ways[known.index(max(known))]
+        return ways[counts.index(max(counts))]
 
     async def _known(self, parts: Sequence[SubRequest], context: CallContext) -> int:
         """Ask the target partitions of `parts` whether they already have the request's message id, without appending

@@ -183,8 +183,10 @@ class PublishMethod:
     async def _until_version(self, version: int, context: CallContext) -> None:
         leader_retry = self._dispatcher.leader_retry(context)
         while self._view.image.version < version:
-            known = self._view.image.version
-            error = NotReady(f"this node's metadata has only reached version {known}", field="min_metadata_version")
+            reached_version = self._view.image.version
+            error = NotReady(
+                f"this node's metadata has only reached version {reached_version}", field="min_metadata_version"
+            )
             await leader_retry.wait_after(error, VERSION_WAIT_MS)
 
     async def _append(
@@ -224,7 +226,10 @@ class PublishMethod:
         result = exchanges_pb2.TopicResult(topic=TRANSIENT_QUEUES)
         batch = request.batch
         try:
-            if any(one.HasField("error") and grpc_status.from_message(one.error).retriable for one in appended):
+            if any(
+                topic_result.HasField("error") and grpc_status.from_message(topic_result.error).retriable
+                for topic_result in appended
+            ):
                 raise Unavailable(
                     "delivery to transient queues was skipped because the write to a destination topic failed: retry "
                     "the publish"
@@ -454,8 +459,8 @@ def _kind_of(request: exchanges_pb2.DeclareExchangeRequest) -> ExchangeKind:
     try:
         return ExchangeKind(request.kind)
     except ValueError:
-        known = ", ".join(kind.name for kind in ExchangeKind)
-        raise InvalidArgument(f"the exchange kind must be one of {known}", field="kind") from None
+        kinds = ", ".join(kind.name for kind in ExchangeKind)
+        raise InvalidArgument(f"the exchange kind must be one of {kinds}", field="kind") from None
 
 
 def _binding_of(wire: exchanges_pb2.Binding) -> Binding:

@@ -125,8 +125,8 @@ class FetchMethod:
             log_start_offset=bounds.log_start_offset,
             next_offset=fetched.next_offset,
         )
-        for one in fetched.aborted if request.with_aborted else ():
-            response.aborted.add(producer_id=one.producer_id, first_offset=one.first_offset)
+        for transaction in fetched.aborted if request.with_aborted else ():
+            response.aborted.add(producer_id=transaction.producer_id, first_offset=transaction.first_offset)
         if request.plain_records:
             await unpack(response, batches, request.offset, max_bytes, memory)
             return response

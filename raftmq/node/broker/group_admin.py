@@ -87,7 +87,7 @@ async def _offsets(
     Partitions whose leaders do not respond are omitted.
     """
     # The request may have used its one forwarding hop to get here. These are new calls and may be forwarded.
-    own = replace(context.narrowed(ASK_WITHIN_MS), caller=NODE, forwarded=False)
+    node_context = replace(context.narrowed(ASK_WITHIN_MS), caller=NODE, forwarded=False)
     requests: dict[int, broker_pb2.ListOffsetsRequest] = {}
     for key, position in positions.items():
         if key.topic_id not in requests:
@@ -108,10 +108,10 @@ async def _offsets(
         }
 
     plan = FanOut([SubRequest(request) for request in requests.values()], merge, ASK_WITHIN_MS)
-    found: dict[TopicPartition, broker_pb2.PartitionOffsets] = await dispatcher.fan_out(
-        rpc_methods.LIST_OFFSETS, plan, own
+    offsets_by_partition: dict[TopicPartition, broker_pb2.PartitionOffsets] = await dispatcher.fan_out(
+        rpc_methods.LIST_OFFSETS, plan, node_context
     )
-    return found
+    return offsets_by_partition
 
 
 def _committed(group: ConsumerGroup, key: TopicPartition) -> int:
@@ -138,8 +138,10 @@ async def lags(
 ) -> dict[TopicPartition, Lag]:
     """Return the consumer group's lag per partition, omitting partitions whose leaders do not respond."""
     committed = {key: _committed(group, key) for key in wanted}
-    found = await _offsets(dispatcher, committed, topics, context)
-    return {key: _lag(offsets, committed[key], _appended_ms(offsets), now_ms) for key, offsets in found.items()}
+    partition_offsets = await _offsets(dispatcher, committed, topics, context)
+    return {
+        key: _lag(offsets, committed[key], _appended_ms(offsets), now_ms) for key, offsets in partition_offsets.items()
+    }
 
 
 INTERVAL_S = 5.0
@@ -179,7 +181,7 @@ class LagWatch:
         topics = topics_by_id(image) if groups else {}
         readers = self._readers(groups, image, topics)
         ends = await self._ask({key: OFFSET_MAX for _, committed in readers for key in committed}, topics)
-        found: list[tuple[str, str, int, Lag]] = []
+        lag_rows: list[tuple[str, str, int, Lag]] = []
         before = self._appended_ms
         self._appended_ms = {}
         for name, committed in readers:
@@ -191,7 +193,7 @@ class LagWatch:
                     before[key, unknown[key]] = appended_ms
             self._appended_ms.update((place, before[place]) for place in behind.items() if place in before)
             now_ms = self._clock.wall_ms()
-            found += [
+            lag_rows += [
                 (
                     name,
                     topics[key.topic_id].name,
@@ -200,7 +202,7 @@ class LagWatch:
                 )
                 for key, first in firsts.items()
             ]
-        self.known = found
+        self.known = lag_rows
 
     @staticmethod
     def _readers(
@@ -279,12 +281,12 @@ class GroupAdminService:
         )
         wanted = group_partitions(group, image)
         topics = {key.topic_id: image.topics[image.topic_names[key.topic_id]] for key in wanted}
-        known: dict[TopicPartition, Lag] = {}
+        lags_by_partition: dict[TopicPartition, Lag] = {}
         if not request.without_lag:
-            known = await lags(self._dispatcher, group, wanted, topics, self._clock.wall_ms(), context)
+            lags_by_partition = await lags(self._dispatcher, group, wanted, topics, self._clock.wall_ms(), context)
         owners = classic_owners(group, image)
         for key in sorted(wanted, key=lambda key: (topics[key.topic_id].name, key)):
-            described = _partition(group, key, topics[key.topic_id].name, known.get(key))
+            described = _partition(group, key, topics[key.topic_id].name, lags_by_partition.get(key))
             described.member_id = owners.get(key, described.member_id)
             response.partitions.append(described)
         return response
@@ -334,8 +336,8 @@ class GroupAdminService:
         positions: list[tuple[TopicPartition, Position]] = []
         for bound in bounds:
             key = TopicPartition(topic.topic_id, bound.partition)
-            known = group.offsets.get(key)
-            before = None if known is None else known.position.offset
+            committed = group.offsets.get(key)
+            before = None if committed is None else committed.position.offset
             after = _wanted(request, bound, before)
             positions.append((key, Position(after, request.metadata)))
             response.offsets.add(partition=bound.partition, before=before, after=after)

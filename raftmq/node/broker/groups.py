@@ -220,13 +220,13 @@ def refused_offset(topic: str, partition: int, error: RaftmqError) -> groups_pb2
 
 def partitions_of(keys: Iterable[TopicPartition], names: Mapping[int, str]) -> list[groups_pb2.TopicPartitions]:
     """Group partitions by topic, in order, omitting unknown topics."""
-    found: dict[int, groups_pb2.TopicPartitions] = {}
+    by_topic: dict[int, groups_pb2.TopicPartitions] = {}
     for key in sorted(keys):
         if key.topic_id in names:
-            if key.topic_id not in found:
-                found[key.topic_id] = groups_pb2.TopicPartitions(topic=names[key.topic_id], topic_id=key.topic_id)
-            found[key.topic_id].partitions.append(key.partition)
-    return list(found.values())
+            if key.topic_id not in by_topic:
+                by_topic[key.topic_id] = groups_pb2.TopicPartitions(topic=names[key.topic_id], topic_id=key.topic_id)
+            by_topic[key.topic_id].partitions.append(key.partition)
+    return list(by_topic.values())
 
 
 _Wanted = set[tuple[int, int | None]] | None
@@ -416,8 +416,8 @@ class GroupService:
         wanted = self._wanted(request)
         if request.member_id:
             assigned = group.assigned(request.member_id)
-            mine = [key for key in assigned if group.owners[key].since <= request.member_epoch]
-            response.assigned.extend(partitions_of(mine, names))
+            owned = [key for key in assigned if group.owners[key].since <= request.member_epoch]
+            response.assigned.extend(partitions_of(owned, names))
         doubtful = [key for key in group.pending if _is_among(key, wanted)]
         if doubtful and not request.despite_transactions:
             raise NotReady(
@@ -434,14 +434,14 @@ class GroupService:
                     )
                 if key.topic_id in names:
                     position = committed.position
-                    found = response.offsets.add(
+                    entry = response.offsets.add(
                         topic=names[key.topic_id],
                         partition=key.partition,
                         offset=position.offset,
                         metadata=position.metadata,
                         leader_epoch=position.leader_epoch,
                     )
-                    found.committed_at.FromMilliseconds(committed.wall_ms)
+                    entry.committed_at.FromMilliseconds(committed.wall_ms)
         return response
 
     def _wanted(self, request: groups_pb2.FetchOffsetsRequest) -> _Wanted:
@@ -493,6 +493,6 @@ class GroupService:
     def _merge_listings(
         self, answers: Answers[SubRequest, groups_pb2.ListConsumerGroupsResponse]
     ) -> groups_pb2.ListConsumerGroupsResponse:
-        found = [group for answer in complete(answers) for group in answer.groups]
-        found.sort(key=lambda group: group.group)
-        return groups_pb2.ListConsumerGroupsResponse(header=self._view.controller_header(), groups=found)
+        groups = [group for answer in complete(answers) for group in answer.groups]
+        groups.sort(key=lambda group: group.group)
+        return groups_pb2.ListConsumerGroupsResponse(header=self._view.controller_header(), groups=groups)

@@ -170,12 +170,12 @@ class MetadataView:
 
     def by_leader(self, partitions: Sequence[PartitionRecord]) -> list[list[PartitionRecord]]:
         """Group `partitions` by leader. Each partition without a known leader is returned separately."""
-        found: dict[tuple[NodeId | None, int], list[PartitionRecord]] = {}
+        partitions_by_leader: dict[tuple[NodeId | None, int], list[PartitionRecord]] = {}
         for partition in partitions:
             leader = self.replicas.leader_of(partition.group)
             key = (None, partition.partition) if leader is None else (leader[0], 0)
-            found.setdefault(key, []).append(partition)
-        return list(found.values())
+            partitions_by_leader.setdefault(key, []).append(partition)
+        return list(partitions_by_leader.values())
 
     def append_limits(self, topic: TopicRecord) -> TopicLimits:
         """Return the limits that apply to each append to `topic`: its minimum in-sync replicas, its maximum batch size,
@@ -189,14 +189,14 @@ class MetadataView:
         if image is not self._limits_image:
             self._limits_image = image
             self._limits = {}
-        known = self._limits.get(topic.topic_id)
-        if known is None or known[0] is not topic:
+        cached = self._limits.get(topic.topic_id)
+        if cached is None or cached[0] is not topic:
             groups = image.queue_groups_of(topic.topic_id)
             settings = topic.settings
             limiting = limiting_groups(groups) if groups else ()
             limits = TopicLimits(settings.min_in_sync_replicas, settings.max_batch_bytes, settings.depth, limiting)
-            known = self._limits[topic.topic_id] = topic, limits
-        return known[1]
+            cached = self._limits[topic.topic_id] = topic, limits
+        return cached[1]
 
     def expect_writable(self, topic: TopicRecord) -> None:
         """Reject a write to a topic that mirrors another cluster. Raises TopicReadOnly, or NotReady if the topic is
@@ -274,13 +274,13 @@ class MetadataView:
         """
         leader, known_epoch = (None if group is None else self.replicas.leader_of(group)) or NOBODY
         image = self.controller.image
-        found = None if group is None else image.groups.get(group)
+        location = None if group is None else image.groups.get(group)
         return types_pb2.ResponseHeader(
             cluster_id=self.controller.cluster_id,
             node_id=self.controller.node_id,
             leader_epoch=known_epoch if epoch is None else epoch,
             leader_node_id=leader,
-            topic_partitions=0 if found is None else len(image.topics[found[0]].partitions),
+            topic_partitions=0 if location is None else len(image.topics[location[0]].partitions),
         )
 
     def controller_header(self) -> types_pb2.ResponseHeader:
@@ -364,7 +364,7 @@ def positions_by_partition(records: Sequence[types_pb2.Record], partitions: int)
     Records without a key go to the partition of the first record with a key. If no record has a key, the result is
     empty.
     """
-    found: dict[PartitionId, list[int]] = {}
+    positions: dict[PartitionId, list[int]] = {}
     first: PartitionId | None = None
     keyless: list[int] = []
     for position, record in enumerate(records):
@@ -373,10 +373,10 @@ def positions_by_partition(records: Sequence[types_pb2.Record], partitions: int)
             continue
         partition = partition_for_key(record.key, partitions)
         first = partition if first is None else first
-        found.setdefault(partition, []).append(position)
+        positions.setdefault(partition, []).append(position)
     if first is not None and keyless:
-        found[first] = sorted(found[first] + keyless)
-    return dict(sorted(found.items()))
+        positions[first] = sorted(positions[first] + keyless)
+    return dict(sorted(positions.items()))
 
 
 class RoundRobin:

@@ -73,11 +73,11 @@ class PartitionWatches:
         task.add_done_callback(forget)
 
     async def _run(self, partition: GroupId, key: Hashable, news: Callable[[], Awaitable[object]]) -> object:
-        found = None
+        result = None
         with suppress(RaftmqError):  # the next poll asks the partition, and gets the error itself
-            while not (found := await news()) and self._renew(partition, key):
+            while not (result := await news()) and self._renew(partition, key):
                 pass
-        return found
+        return result
 
     def _renew(self, partition: GroupId, key: Hashable) -> bool:
         watch = self._watches.get((partition, key))

@@ -31,7 +31,7 @@ class PolicyMethods:
             by_controller(rpc_methods.DELETE_POLICY, self.delete_policy, name="policy"),
         )
         return [
-            *(self._view.understood(one, feature_gates.POLICIES, lambda _: True) for one in changes),
+            *(self._view.understood(change, feature_gates.POLICIES, lambda _: True) for change in changes),
             unary(rpc_methods.LIST_POLICIES, self.list_policies),
         ]
 
@@ -61,9 +61,14 @@ class PolicyMethods:
     ) -> admin_pb2.ListPoliciesResponse:
         await self._view.until_replayed(context)
         ranked = self._view.image.ranked_policies
-        found = (policy for _, some in sorted(ranked.items()) for policy in some if request.vhost in ("", policy.vhost))
+        selected = (
+            policy
+            for _, vhost_policies in sorted(ranked.items())
+            for policy in vhost_policies
+            if request.vhost in ("", policy.vhost)
+        )
         return admin_pb2.ListPoliciesResponse(
-            header=self._view.controller_header(), policies=[admin_pb2.Policy(**asdict(policy)) for policy in found]
+            header=self._view.controller_header(), policies=[admin_pb2.Policy(**asdict(policy)) for policy in selected]
         )
 
 

@@ -94,10 +94,14 @@ class PollMethod:
         # Call as the node itself. For a user, offsets in topics that are temporarily hidden by ACLs would be missing.
         group = await self._dispatcher.call(rpc_methods.FETCH_OFFSETS, wanted, replace(context, caller=NODE))
         ids = {topic.topic: topic.topic_id for topic in group.assigned}
-        known = [position for position in request.positions if position.topic_id in (0, ids.get(position.topic))]
+        known_positions = [
+            position for position in request.positions if position.topic_id in (0, ids.get(position.topic))
+        ]
         starts = {(offset.topic, offset.partition): offset.offset for offset in group.offsets}
-        starts |= {(position.topic, position.partition): position.offset for position in known}
-        assigned: Iterable[groups_pb2.TopicPartitions] = _certain(group, known) if group.in_doubt else group.assigned
+        starts |= {(position.topic, position.partition): position.offset for position in known_positions}
+        assigned: Iterable[groups_pb2.TopicPartitions] = (
+            _certain(group, known_positions) if group.in_doubt else group.assigned
+        )
         positions: list[ReadPosition] = []
         waits = request.max_wait.ToMilliseconds() >= WAIT_MIN_MS
         if waits:
@@ -118,7 +122,7 @@ class PollMethod:
         self, assigned: Iterable[groups_pb2.TopicPartitions], starts: dict[tuple[str, int], int], context: CallContext
     ) -> tuple[list[ReadPosition], list[groups_pb2.TopicPartitions]]:
         """Return the positions about which this node need not ask a leader, and the other partitions."""
-        known: list[ReadPosition] = []
+        known_positions: list[ReadPosition] = []
         others: list[groups_pb2.TopicPartitions] = []
         for topic in assigned:
             name = topic.topic
@@ -126,14 +130,14 @@ class PollMethod:
             for number in topic.partitions:
                 offset = starts.get((name, number))
                 if offset is not None and (position := self._known(ReadPosition(name, topic.topic_id, number, offset))):
-                    known.append(position)
+                    known_positions.append(position)
                 else:
                     numbers.append(number)
             if numbers:
                 others.append(groups_pb2.TopicPartitions(topic=name, topic_id=topic.topic_id, partitions=numbers))
             else:
                 self._dispatcher.check(rpc_methods.FETCH, broker_pb2.FetchRequest(topic=name), context.caller)
-        return known, others
+        return known_positions, others
 
     def _known(self, position: ReadPosition) -> ReadPosition | None:
         """Return `position` with its ``has_more``, if a watch or this node's replica can tell."""
@@ -215,10 +219,10 @@ class PollMethod:
                     )
             return positions
 
-        found: list[ReadPosition] = await dispatcher.fan_out(
+        bounded_positions: list[ReadPosition] = await dispatcher.fan_out(
             rpc_methods.LIST_OFFSETS, FanOut(requests, merge, LIMIT_MS), at_once
         )
-        return found
+        return bounded_positions
 
     # -- reading -----------------------------------------------------------------------------------------------------
 
@@ -314,7 +318,7 @@ class PollMethod:
     ) -> groups_pb2.PollResponse:
         max_bytes = request.max_bytes or MAX_BYTES_DEFAULT
         try:
-            found = await readable(
+            readout = await readable(
                 fetched, position.offset, max_bytes, self._dispatcher.budget, accepts_batches=request.accepts_batches
             )
         except DataLoss as error:
@@ -323,25 +327,25 @@ class PollMethod:
         response.next.topic = position.topic
         response.next.topic_id = position.topic_id
         response.next.partition = position.partition
-        response.next.offset = found.next_offset
-        response.records.MergeFrom(found.records)
-        if found.batches:
-            response.batches.MergeFrom(found.batches)
+        response.next.offset = readout.next_offset
+        response.records.MergeFrom(readout.records)
+        if readout.batches:
+            response.batches.MergeFrom(readout.batches)
             response.first_offset = position.offset
         return response
 
 
 def _certain(
-    group: groups_pb2.FetchOffsetsResponse, known: Iterable[groups_pb2.OffsetToCommit]
+    group: groups_pb2.FetchOffsetsResponse, known_positions: Iterable[groups_pb2.OffsetToCommit]
 ) -> list[groups_pb2.TopicPartitions]:
     """Return a member's assigned partitions, without those whose offsets are being committed by an unfinished
     transaction.
 
-    The `known` partitions, which the member already reads, are kept because the transaction may be its own.
+    The `known_positions` partitions, which the member already reads, are kept because the transaction may be its own.
     """
     doubtful = {(topic.topic_id, number) for topic in group.in_doubt for number in topic.partitions}
     ids = {topic.topic: topic.topic_id for topic in group.assigned}
-    doubtful -= {(ids.get(position.topic, 0), position.partition) for position in known}
+    doubtful -= {(ids.get(position.topic, 0), position.partition) for position in known_positions}
     certain: list[groups_pb2.TopicPartitions] = []
     for topic in group.assigned:
         numbers = [number for number in topic.partitions if (topic.topic_id, number) not in doubtful]

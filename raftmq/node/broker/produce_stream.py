@@ -239,7 +239,10 @@ def _split(message: broker_pb2.ProduceStreamRequest) -> list[tuple[Request, int]
             field="more",
         )
     joined: list[Request] = [message, *message.more]
-    copies = [broker_pb2.JoinedProduceRequest(correlation_id=one.correlation_id, produce=one.produce) for one in joined]
+    copies = [
+        broker_pb2.JoinedProduceRequest(correlation_id=request.correlation_id, produce=request.produce)
+        for request in joined
+    ]
     return [(copy, copy.ByteSize()) for copy in copies]
 
 

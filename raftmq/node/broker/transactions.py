@@ -125,9 +125,9 @@ class TransactionService:
                 )
             return await self._dispatcher.call(rpc_methods.BEGIN_TRANSACTION, request, context)
         at = self.coordinator_of(request.id)
-        known = self._coordinator.machine(at).transactions.get(request.id)
-        if known is not None and self._authorizer is not None:
-            self._authorizer.expect_owner(context.caller, known.producer_id, "id")
+        transaction = self._coordinator.machine(at).transactions.get(request.id)
+        if transaction is not None and self._authorizer is not None:
+            self._authorizer.expect_owner(context.caller, transaction.producer_id, "id")
         expected = (request.producer_id, request.producer_epoch) if request.producer_id else None
         open_ms = _open_ms(request, self._timeout_max_ms)
         taken = await self._coordinator.begin(
@@ -138,10 +138,10 @@ class TransactionService:
         )
 
     async def _new_id(self, context: CallContext) -> ProducerId:
-        found = await self._view.controller.producer_ids.allocate(1, context.within(LIMIT_MS))
+        producer_id = await self._view.controller.producer_ids.allocate(1, context.within(LIMIT_MS))
         if self._authorizer is not None:
-            found = await self._authorizer.own(context.caller, found)
-        return ProducerId(found)
+            producer_id = await self._authorizer.own(context.caller, producer_id)
+        return ProducerId(producer_id)
 
     async def end(
         self, request: transactions_pb2.EndTransactionRequest, context: CallContext
@@ -186,19 +186,19 @@ class TransactionService:
         self, request: transactions_pb2.DescribeTransactionRequest, context: CallContext
     ) -> transactions_pb2.DescribeTransactionResponse:
         at = self.coordinator_of(request.id)
-        known = (await self._coordinator.confirmed(at, context.within(LIMIT_MS))).transactions.get(request.id)
-        if known is None:
+        transaction = (await self._coordinator.confirmed(at, context.within(LIMIT_MS))).transactions.get(request.id)
+        if transaction is None:
             raise UnknownTransaction(f"there is no transactional id {request.id}", field="id")
         names = self._view.image.topic_names
         response = transactions_pb2.DescribeTransactionResponse(
             header=self._view.header(at),
-            transaction=_listing(request.id, known, self._coordinator.log_tick(at)),
-            groups=sorted(known.groups),
+            transaction=_listing(request.id, transaction, self._coordinator.log_tick(at)),
+            groups=sorted(transaction.groups),
         )
-        response.timeout.CopyFrom(milliseconds(known.timeout_ms))
-        if known.started_ms:
-            response.started_at.FromMilliseconds(known.started_ms)
-        for key in sorted(known.partitions):
+        response.timeout.CopyFrom(milliseconds(transaction.timeout_ms))
+        if transaction.started_ms:
+            response.started_at.FromMilliseconds(transaction.started_ms)
+        for key in sorted(transaction.partitions):
             if key.topic_id in names:
                 response.partitions.add(topic=names[key.topic_id], partition=key.partition, topic_id=key.topic_id)
         return response
@@ -235,17 +235,17 @@ class TransactionService:
         at = topic.partitions[request.coordinator].group
         machine = await self._coordinator.confirmed(at, context.within(LIMIT_MS))
         log_tick = self._coordinator.log_tick(at)
-        for name, known in machine.transactions.items():
-            if not request.states or known.state.value in request.states:
-                response.transactions.append(_listing(name, known, log_tick))
+        for name, transaction in machine.transactions.items():
+            if not request.states or transaction.state.value in request.states:
+                response.transactions.append(_listing(name, transaction, log_tick))
         return response
 
     def _merge_listings(
         self, answers: Answers[SubRequest, transactions_pb2.ListTransactionsResponse]
     ) -> transactions_pb2.ListTransactionsResponse:
-        found = [listing for answer in complete(answers) for listing in answer.transactions]
-        found.sort(key=lambda listing: (-listing.open_for.ToMilliseconds(), listing.id))
-        return transactions_pb2.ListTransactionsResponse(header=self._view.controller_header(), transactions=found)
+        listings = [listing for answer in complete(answers) for listing in answer.transactions]
+        listings.sort(key=lambda listing: (-listing.open_for.ToMilliseconds(), listing.id))
+        return transactions_pb2.ListTransactionsResponse(header=self._view.controller_header(), transactions=listings)
 
 
 def _open_ms(request: transactions_pb2.BeginTransactionRequest, max_ms: int) -> int:
@@ -256,15 +256,15 @@ def _open_ms(request: transactions_pb2.BeginTransactionRequest, max_ms: int) -> 
     return duration_ms(request, "timeout", OPEN_DEFAULT_MS, low=OPEN_MIN_MS, high=max_ms)
 
 
-def _listing(name: str, known: Transaction, log_tick: int) -> transactions_pb2.TransactionListing:
+def _listing(name: str, transaction: Transaction, log_tick: int) -> transactions_pb2.TransactionListing:
     listing = transactions_pb2.TransactionListing(
         id=name,
-        producer_id=known.producer_id,
-        producer_epoch=known.epoch,
-        state=transactions_pb2.TransactionState.ValueType(known.state.value),
+        producer_id=transaction.producer_id,
+        producer_epoch=transaction.epoch,
+        state=transactions_pb2.TransactionState.ValueType(transaction.state.value),
     )
-    if known.state is State.OPEN:
-        listing.open_for.CopyFrom(milliseconds(max(1, log_tick - known.started_tick)))
+    if transaction.state is State.OPEN:
+        listing.open_for.CopyFrom(milliseconds(max(1, log_tick - transaction.started_tick)))
     return listing
 
 

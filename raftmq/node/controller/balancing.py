@@ -54,8 +54,8 @@ class Balancer:
 
     def follow(self, operation: int, plan: BalancePlan, measured: Measurements) -> None:
         """Set or replace the plan of replica moves that a running cluster rebalance carries out."""
-        known = self._courses.get(operation)
-        resumes = self._clock.tick() if known is None else known.resumes
+        course = self._courses.get(operation)
+        resumes = self._clock.tick() if course is None else course.resumes
         self._courses[operation] = _BalanceRun(plan, measured.size, resumes)
 
     def forget(self, operation: int | None = None) -> None:
@@ -85,9 +85,11 @@ class Balancer:
                 break
             if not slots.has_room_for(move.group):
                 continue
-            found = image.partition(move.group)
-            assert found is not None, "the move is due"
-            if move.group not in begun and move.source in movable(found[1], self._replicas.in_sync(move.group)):
+            topic_and_partition = image.partition(move.group)
+            assert topic_and_partition is not None, "the move is due"
+            if move.group not in begun and move.source in movable(
+                topic_and_partition[1], self._replicas.in_sync(move.group)
+            ):
                 begun[move.group] = MoveBegun(operation.id, move.group, move.source, move.target)
                 slots.take(move.group)
                 size += course.size.get(move.group, 0)
@@ -122,8 +124,12 @@ class Balancer:
         course = self._courses.get(operation.id)
         changes: list[Event] = []
         for group, replicas in () if course is None else course.plan.preferences.items():
-            found = image.partition(group)
-            if found is None or found[1].move is not None or set(found[1].replicas) != set(replicas):
+            topic_and_partition = image.partition(group)
+            if (
+                topic_and_partition is None
+                or topic_and_partition[1].move is not None
+                or set(topic_and_partition[1].replicas) != set(replicas)
+            ):
                 continue
             if {replica.node for replica in replicas} <= set(self._replicas.in_sync(group)):
                 changes.append(AssignmentChanged(group, replicas))
@@ -134,11 +140,11 @@ def _due(image: MetadataImage, plan: BalancePlan) -> list[PlannedMove]:
     """Return the planned moves that are in progress or can still be made."""
     due: list[PlannedMove] = []
     for move in plan.moves:
-        found = image.partition(move.group)
+        topic_and_partition = image.partition(move.group)
         to = image.nodes.get(move.target.node)
-        if found is None or to is None or to.id != move.target or to.fenced or to.leaving:
+        if topic_and_partition is None or to is None or to.id != move.target or to.fenced or to.leaving:
             continue
-        replicas = found[1].replicas
+        replicas = topic_and_partition[1].replicas
         if move.source in replicas and not on_same_host(image, replicas, move.source.node, move.target.node):
             due.append(move)
     return due

@@ -139,9 +139,9 @@ def decide(
     This function is pure. A formation that no node reports must result from two consecutive rounds of requests. The
     caller ensures that, and writes a formation to disk before it acts on it.
     """
-    known = [(node, answer) for node, answer in sorted(answers.items()) if answer is not None and answer.cluster_id]
-    if known:
-        return _adopt(name, me, [(node, answer, Formation.from_answer(answer)) for node, answer in known])
+    formed = [(node, answer) for node, answer in sorted(answers.items()) if answer is not None and answer.cluster_id]
+    if formed:
+        return _adopt(name, me, [(node, answer, Formation.from_answer(answer)) for node, answer in formed])
     if me.node not in voters:
         return "this node is not among the initial voters: waiting for them to form the cluster"
     pairs = [me]
@@ -172,21 +172,21 @@ def is_reported(formation: Formation, answers: Mapping[NodeId, peer_pb2.Identify
 
 
 def _adopt(
-    name: str, me: ReplicaId, known: list[tuple[NodeId, peer_pb2.IdentifyResponse, Formation]]
+    name: str, me: ReplicaId, formations: list[tuple[NodeId, peer_pb2.IdentifyResponse, Formation]]
 ) -> Formation | str:
-    for node, answer, formation in known:
+    for node, answer, formation in formations:
         if answer.me.node != node:
             return _misdirected(node, answer)
         if not formation.is_named(name):
             return f"node {node} belongs to a cluster that is not named {name!r}: check the addresses"
-    for _, _, formation in known:
+    for _, _, formation in formations:
         if me in formation.voters:
             return formation
-    for _, answer, formation in known:
+    for _, answer, formation in formations:
         if answer.admits_you:
             return formation
-    nodes = {address.node for _, answer, _ in known for address in answer.nodes}
-    for node, _, formation in known:
+    nodes = {address.node for _, answer, _ in formations for address in answer.nodes}
+    for node, _, formation in formations:
         if any(voter.node == me.node for voter in formation.voters):
             if nodes and me.node not in nodes:
                 return (
@@ -196,13 +196,13 @@ def _adopt(
             known_as = (
                 f"node {node} belongs to cluster {formation.cluster_id}, which knows node {me.node} with another disk"
             )
-            return f"{known_as}: {_rejoin_advice(me.node, [answer for _, answer, _ in known])}"
-    ids = sorted({formation.cluster_id for _, _, formation in known})
+            return f"{known_as}: {_rejoin_advice(me.node, [answer for _, answer, _ in formations])}"
+    ids = sorted({formation.cluster_id for _, _, formation in formations})
     if len(ids) > 1:
         return f"the nodes belong to different clusters ({', '.join(ids)}): all but one must be reinitialized"
     # This node never was an initial voter, so nothing depends on earlier answers of its disk: it joins as a learner,
     # and the controller admits it.
-    return known[0][2]
+    return formations[0][2]
 
 
 def _rejoin_advice(me: NodeId, answers: Sequence[peer_pb2.IdentifyResponse]) -> str:

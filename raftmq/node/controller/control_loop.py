@@ -144,8 +144,8 @@ class ControlLoop:
         image = self._controller.image
         if image is self._registered_in:
             return
-        known = image.nodes.get(self._me.id.node)
-        if known is not None and known.id == self._me.id and image.replay(self._me).nodes == image.nodes:
+        node_record = image.nodes.get(self._me.id.node)
+        if node_record is not None and node_record.id == self._me.id and image.replay(self._me).nodes == image.nodes:
             self._registered_in = image
             self.rejection = ""
             return
@@ -194,7 +194,11 @@ class ControlLoop:
         now = self._clock.tick()
         self._returned = {key: until for key, until in self._returned.items() if until > now}
         boots = {node_id: node.boot_count for node_id, node in image.nodes.items()}
-        preferred = {group: found[1].replicas[0].node for group in replicas.led if (found := image.partition(group))}
+        preferred = {
+            group: topic_and_partition[1].replicas[0].node
+            for group in replicas.led
+            if (topic_and_partition := image.partition(group))
+        }
         due = [group for group, to in preferred.items() if to != me and (group, boots.get(to)) not in self._returned]
         if not due or replicas.elections.has_waiting:
             return
@@ -270,10 +274,10 @@ class ControlLoop:
                 raise outcome
 
     async def _transfer(self, transfer: Transfer) -> None:
-        found = self._controller.image.partition(transfer.group)
-        if found is None:
+        topic_and_partition = self._controller.image.partition(transfer.group)
+        if topic_and_partition is None:
             return
-        topic, partition = found
+        topic, partition = topic_and_partition
         _log.info("moving leader back", topic=topic.name, partition=partition.partition, to=transfer.target)
         if transfer.source == self._controller.node_id:
             self._replicas.transfer(transfer.group, transfer.target)
@@ -332,20 +336,26 @@ class MetadataGroup:
             self.waits = ""
             return
         try:
-            found = membership.configuration(self._replicas, CONTROLLER_GROUP, self._clock.tick())
-            if not found.is_settled:
+            configuration = membership.configuration(self._replicas, CONTROLLER_GROUP, self._clock.tick())
+            if not configuration.is_settled:
                 self.waits = "a change of the controller's membership is being committed"
                 return
-            silent = frozenset(member for member in found.membership.learners if self._is_silent(member))
-            plan = plan_voters(image, found.membership, found.caught_up, found.match_index, silent)
+            silent = frozenset(member for member in configuration.membership.learners if self._is_silent(member))
+            plan = plan_voters(
+                image, configuration.membership, configuration.caught_up, configuration.match_index, silent
+            )
             self.waits = plan.waits
-            if plan.target is None and not plan.waits and found.membership.all == {n.id for n in image.nodes.values()}:
+            if (
+                plan.target is None
+                and not plan.waits
+                and configuration.membership.all == {n.id for n in image.nodes.values()}
+            ):
                 self._settled = image.nodes, self.membership
             if plan.target is not None:
                 self.waits = self.waits or "a change of the controller's membership is being committed"
                 _log.info("controller's members change", voters=sorted(map(str, plan.target.voters)))
                 membership.propose_membership(
-                    self._replicas, CONTROLLER_GROUP, found.index, plan.target, self._clock.tick()
+                    self._replicas, CONTROLLER_GROUP, configuration.index, plan.target, self._clock.tick()
                 )
         except RaftmqError as error:
             self.waits = error.message
@@ -376,7 +386,7 @@ class Sessions:
         unfence: list[NodeId] = []
         first = now if self._registered else self._began
         registrations = [(node.id, node.boot_count) for node in image.nodes.values()]
-        self._registered = {known: self._registered.get(known, first) for known in registrations}
+        self._registered = {registration: self._registered.get(registration, first) for registration in registrations}
         for node_id, node in sorted(image.nodes.items()):
             alive = self._silence(node.id) < self._timeout
             if alive:

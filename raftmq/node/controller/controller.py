@@ -143,8 +143,8 @@ class Controller:
             IMAGE_VERSION.handled_by(self._handle_image_version),
             ENSURE_SECRET.handled_by(self._handle_ensure_secret),
             *(
-                one.handled_by(partial(self._handle_internal_topic, kind))
-                for kind, one in CREATE_INTERNAL_TOPIC.items()
+                method.handled_by(partial(self._handle_internal_topic, kind))
+                for kind, method in CREATE_INTERNAL_TOPIC.items()
             ),
         )
 
@@ -299,8 +299,8 @@ class Controller:
         raised, such as NotLeader or DeadlineExceeded.
         """
         self._leading()
-        known = self.image.topics.get(request.name)
-        if request.changes.get("tiered") and known is not None and not known.settings.tiered:
+        existing_topic = self.image.topics.get(request.name)
+        if request.changes.get("tiered") and existing_topic is not None and not existing_topic.settings.tiered:
             await self._expect_object_store()
 
         def alter(image: MetadataImage) -> Sequence[Event]:
@@ -308,7 +308,11 @@ class Controller:
                 image, request, self._policy, self._replicas.local_wall_ms(), self._unreachable(image)
             )
 
-        more = 0 if request.partitions is None or known is None else request.partitions - len(known.partitions)
+        more = (
+            0
+            if request.partitions is None or existing_topic is None
+            else request.partitions - len(existing_topic.partitions)
+        )
         return await self._set_topic(request.name, alter, more, timeout_ms, validate_only)
 
     async def _expect_object_store(self) -> None:
@@ -377,13 +381,13 @@ class Controller:
         and would get no share of the topics that applications and the definitions file create at once.
         """
         image = self.image
-        known = image.nodes.keys() | {replica.node for replica in image.removed}
-        awaited = [node.id for node in self._config.nodes if node.id not in known]
+        registered = image.nodes.keys() | {replica.node for replica in image.removed}
+        awaited = [node.id for node in self._config.nodes if node.id not in registered]
         hosts = sum(not node.parent for node in image.nodes.values())
         if not hosts < wanted <= hosts + len(awaited):
             is_new = not image.topics and self._replicas.local_wall_ms() < self._started_ms + PROCESSES_AWAITED_MS
             additional = (number for node in self._config.nodes for number in node.process_ids[1:])
-            awaited = [number for number in additional if number not in known] if is_new else []
+            awaited = [number for number in additional if number not in registered] if is_new else []
         if awaited:
             raise NotReady(f"node {', '.join(map(str, awaited))} has not registered yet: try again")
 
@@ -563,8 +567,8 @@ class Controller:
 
     def leaders(self) -> dict[GroupId, NodeId]:
         """Return the leader of each partition, as far as this node knows."""
-        known = {group: self._replicas.leader_of(group) for group in self.image.groups}
-        return {group: leader[0] for group, leader in known.items() if leader is not None}
+        leaders_by_group = {group: self._replicas.leader_of(group) for group in self.image.groups}
+        return {group: leader[0] for group, leader in leaders_by_group.items() if leader is not None}
 
 
 _EMPTY = MetadataImage()

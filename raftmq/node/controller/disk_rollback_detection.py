@@ -397,22 +397,26 @@ async def regain(
     last_reason = ""
     while True:
         answers = await ask_all(addresses, identify, request)
-        ours = {
+        cluster_answers = {
             node: reply
             for node, reply in answers.items()
             if reply is not None and reply.cluster_id == formation.cluster_id
         }
-        for answer in ours.values():
+        for answer in cluster_answers.values():
             for address in answer.nodes:
                 addresses.setdefault(NodeId(address.node), (address.peer_host, address.peer_port))
-        missing = _missing(ours, me, frozenset(config.peers))
+        missing = _missing(cluster_answers, me, frozenset(config.peers))
         # The processes of a host are rolled back together, and would wait for each other forever. They have nothing to
         # report either: the other voters of this node's groups are on other hosts.
-        rolled_back = {node for node in config.siblings if node in ours and ours[node].lost_history}
-        missing = missing if rolled_back >= ours.keys() else [node for node in missing if node not in rolled_back]
-        is_given_up = any(me.node in answer.vacant_nodes for answer in ours.values())
+        rolled_back = {
+            node for node in config.siblings if node in cluster_answers and cluster_answers[node].lost_history
+        }
+        missing = (
+            missing if rolled_back >= cluster_answers.keys() else [node for node in missing if node not in rolled_back]
+        )
+        is_given_up = any(me.node in answer.vacant_nodes for answer in cluster_answers.values())
         if not missing and not is_given_up:
-            _suspect_all(store, ours)
+            _suspect_all(store, cluster_answers)
             return
         reason = _given_up(me.node) if is_given_up else _waits_for(missing)
         if reason != last_reason:
@@ -436,26 +440,28 @@ def _given_up(me: NodeId) -> str:
     )
 
 
-def _missing(ours: Mapping[NodeId, peer_pb2.IdentifyResponse], me: ReplicaId, peers: frozenset[NodeId]) -> list[NodeId]:
+def _missing(
+    cluster_answers: Mapping[NodeId, peer_pb2.IdentifyResponse], me: ReplicaId, peers: frozenset[NodeId]
+) -> list[NodeId]:
     """Return the sorted ids of the nodes that have not yet reported their newest Raft term. A rolled-back disk must
     wait for them before it rejoins.
     """
-    vacant = {node for answer in ours.values() for node in answer.vacant_nodes}  # their disks were given up
-    known = {NodeId(address.node) for answer in ours.values() for address in answer.nodes} - vacant
-    reported = {node for node, answer in ours.items() if answer.newest_term}
-    return sorted((known or peers) - {me.node} - reported)
+    vacant = {node for answer in cluster_answers.values() for node in answer.vacant_nodes}  # their disks were given up
+    member_nodes = {NodeId(address.node) for answer in cluster_answers.values() for address in answer.nodes} - vacant
+    reported = {node for node, answer in cluster_answers.items() if answer.newest_term}
+    return sorted((member_nodes or peers) - {me.node} - reported)
 
 
-def _suspect_all(store: Store, ours: Mapping[NodeId, peer_pb2.IdentifyResponse]) -> None:
+def _suspect_all(store: Store, cluster_answers: Mapping[NodeId, peer_pb2.IdentifyResponse]) -> None:
     before = EpochsRow.decode(store.node_value(EPOCHS_KEY))
     shown = dict(before.shown)
     boots = [store.identity.boot_count]
-    for answer in ours.values():
+    for answer in cluster_answers.values():
         held = from_message(Epoch, answer.witnessed) if answer.HasField("witnessed") else None
         shown[StoreId(answer.me.store)] = ShownEpochs(confirmed=held)
         boots.append(BootCount(0) if held is None else held.boot_count)
     store.suspect_all(
-        Term(max(answer.newest_term for answer in ours.values()) + TERMS_SPARE),
+        Term(max(answer.newest_term for answer in cluster_answers.values()) + TERMS_SPARE),
         BootCount(max(boots) + BOOTS_SPARE),
         [
             PutNode(EPOCHS_KEY, EpochsRow(shown, before.witnessed).encode()),

@@ -61,7 +61,7 @@ class KeptCopies:
         image: MetadataImage,
         operation: int,
         group: GroupId,
-        found: Configuration,
+        configuration: Configuration,
         staying: Collection[ReplicaId],
         *,
         is_reduced: bool,
@@ -72,7 +72,7 @@ class KeptCopies:
 
         Return what the operation waits for, or "" if it may remove the others now.
         """
-        committed = quorum_value(found.membership, found.match_index.__getitem__)
+        committed = quorum_value(configuration.membership, configuration.match_index.__getitem__)
         assert committed is not None, "a group with a leader has voters"
 
         async def examine(replica: ReplicaId) -> Finding:
@@ -83,7 +83,7 @@ class KeptCopies:
                 group=group, store=replica.store, operation=operation, committed_index=committed
             )
             finding = await self._ask(replica.node, request, timeout_ms)
-            if finding.condition is not Condition.UNFIT and replica not in found.caught_up:
+            if finding.condition is not Condition.UNFIT and replica not in configuration.caught_up:
                 return Finding(Condition.UNFIT, f"the replica on node {replica.node} is not in sync")
             return finding
 

@@ -79,8 +79,8 @@ class PeerAddresses:
         return self._image.has_removed(node)
 
     def _disk(self, node: NodeId) -> ReplicaId | None:
-        known = self._image.nodes.get(node)
-        return None if known is None else known.id
+        node_record = self._image.nodes.get(node)
+        return None if node_record is None else node_record.id
 
     def places(self, node: NodeId) -> tuple[Address, ...]:
         """Return all known addresses of a node without duplicates, with the most authoritative address first."""
@@ -89,14 +89,14 @@ class PeerAddresses:
             return ((override.host, override.port),)
         registered = self._image.nodes.get(node)
         joining = self._image.addresses().get(node)
-        found = [] if registered is None else [(registered.peer_host, registered.peer_port)]
-        found += [] if joining is None else [joining]
+        addresses = [] if registered is None else [(registered.peer_host, registered.peer_port)]
+        addresses += [] if joining is None else [joining]
         if node in self._config.peers:
             address = self._config.dial(node)
-            found.append((address.host, address.port))
+            addresses.append((address.host, address.port))
         if node in self._reported:
-            found.append(self._reported[node])
-        return tuple(dict.fromkeys(found))
+            addresses.append(self._reported[node])
+        return tuple(dict.fromkeys(addresses))
 
     def report(self, node: NodeId, host: str, port: int, unreached: Collection[NodeId]) -> None:
         """Record an address that was reported for `node`. It is ignored if `node` is unknown or connected, or if the
@@ -115,9 +115,9 @@ class PeerAddresses:
         ``peer_overrides``.
         """
         registered = {node: (info.peer_host, info.peer_port) for node, info in self._image.nodes.items()}
-        mine = {node: at for node, at in self.dialled.items() if node not in self._config.entry.peer_overrides}
-        known = registered | self._image.addresses()
-        return known | {node: at for node, at in mine.items() if node in known}
+        dialled = {node: at for node, at in self.dialled.items() if node not in self._config.entry.peer_overrides}
+        addresses = registered | self._image.addresses()
+        return addresses | {node: at for node, at in dialled.items() if node in addresses}
 
 
 _log = structlog.get_logger(__name__)
@@ -191,8 +191,8 @@ class PeerDiscovery:
                     self._find(await self._ask(lost))
 
     async def _ask_around(self) -> None:
-        known = list(self._peers.dialled)
-        answers = await self._ask(known)
+        dialled = list(self._peers.dialled)
+        answers = await self._ask(dialled)
         unreached = self._unreached()
         reported: dict[NodeId, tuple[str, int]] = {}
         for (node, _), answer in sorted(answers.items()):
@@ -204,7 +204,9 @@ class PeerDiscovery:
                     self._peers.report(NodeId(peer.node), peer.peer_host, peer.peer_port, unreached)
         self.members = frozenset(reported) or self.members
         # If no node answers, the addresses reported earlier may still be right.
-        unknown = {node: reported[node] for node in sorted(reported.keys() - set(known) - {self._me})} or self.addresses
+        unknown = {
+            node: reported[node] for node in sorted(reported.keys() - set(dialled) - {self._me})
+        } or self.addresses
         if unknown != self.addresses:
             _log.info("heard of nodes that joined meanwhile", nodes=sorted(unknown))
             self.addresses = unknown
@@ -220,10 +222,10 @@ class PeerDiscovery:
         """Switch each unreachable node to an address at which it has answered a discovery request."""
         moved = []
         for node in sorted(self._unreached()):
-            found = [at for (asked, at), answer in answers.items() if asked == node and self._is(answer, node)]
-            if found and self._peers.dialled.get(node) not in found:
-                self._peers.dialled[node] = found[0]
-                moved.append(f"{node} at {HostPort(*found[0])}")
+            addresses = [at for (asked, at), answer in answers.items() if asked == node and self._is(answer, node)]
+            if addresses and self._peers.dialled.get(node) not in addresses:
+                self._peers.dialled[node] = addresses[0]
+                moved.append(f"{node} at {HostPort(*addresses[0])}")
         if moved:
             _log.info("found nodes at other addresses than those they had", nodes=moved)
             self._heard()

@@ -72,22 +72,22 @@ class QueueGroups:
 
         Raises InvalidArgument, UnknownTopic, NoLeader, DeadlineExceeded.
         """
-        found = self.known(topic, name)
-        if found is not None:
-            return found
+        group = self.known(topic, name)
+        if group is not None:
+            return group
         queue_groups.check_group_name(name)
         deadline = asyncio.get_running_loop().time() + timeout_ms / 1000
         request = storage_pb2.EnsureQueueGroup(topic=topic, name=name)
         await self._controller.call_with_retries(ENSURE_QUEUE_GROUP, request, timeout_ms)
         try:
             async with asyncio.timeout_at(deadline):
-                while (found := self.known(topic, name)) is None:
+                while (group := self.known(topic, name)) is None:
                     await self._controller.change()
         except TimeoutError:
             raise DeadlineExceeded(
                 f"queue group {name} was created, but this node has not received it yet", outcome=Outcome.NOT_APPLIED
             ) from None
-        return found
+        return group
 
     async def handle(self, asked: storage_pb2.EnsureQueueGroup, timeout_ms: int) -> Empty:
         """Handle another node's request to create a queue group with default settings unless it exists. This runs on
@@ -100,9 +100,9 @@ class QueueGroups:
 
 def _found(image: MetadataImage, request: SetQueueGroup) -> QueueGroupRecord:
     topic = image.topics.get(request.topic)
-    found = None if topic is None else find(image, topic.topic_id, request.name)
-    if found is None:
+    group = None if topic is None else find(image, topic.topic_id, request.name)
+    if group is None:
         raise UnknownQueueGroup(
             f"queue group {request.name} was saved, but another request deleted it immediately", outcome=Outcome.APPLIED
         )
-    return found
+    return group

@@ -63,13 +63,13 @@ class QuorumWatch:
         self._heard.update(node for node in self._replicas.heartbeats.nodes if node not in silent)
         if self._checks <= STARTUP_CHECKS:
             silent &= self._heard
-        found: dict[tuple[NodeId, ...], list[GroupId]] = {}
+        groups_by_down_nodes: dict[tuple[NodeId, ...], list[GroupId]] = {}
         for group_id, group in self._replicas.groups.items() if silent else ():
             if not group.status.is_halted and group.node.leader is None:
                 down = missing((voter.node for voter in group.voters()), silent.__contains__)
                 if down:
-                    found.setdefault(tuple(down), []).append(group_id)
-        return found
+                    groups_by_down_nodes.setdefault(tuple(down), []).append(group_id)
+        return groups_by_down_nodes
 
     def _named(self, groups: list[GroupId]) -> str:
         named = [self._name(group) for group in groups[:NAMED]]

@@ -60,8 +60,8 @@ class RaftGroupAdmin:
     ) -> peer_pb2.InspectGroupResponse:
         group_id = GroupId(request.group)
         await self._replicas.barrier(group_id, timeout_ms)
-        found = membership.configuration(self._replicas, group_id, self._clock.tick())
-        return _to_proto(found)
+        configuration = membership.configuration(self._replicas, group_id, self._clock.tick())
+        return _to_proto(configuration)
 
     async def _handle_change(
         self, change: peer_pb2.ChangeGroupRequest, timeout_ms: int
@@ -122,15 +122,15 @@ class RaftGroupAdmin:
         return None if notice is None or notice.leader == self._replicas.me.node else notice.leader
 
 
-def _to_proto(found: Configuration) -> peer_pb2.InspectGroupResponse:
+def _to_proto(configuration: Configuration) -> peer_pb2.InspectGroupResponse:
     return peer_pb2.InspectGroupResponse(
-        membership=membership_to_proto(found.membership),
-        membership_index=found.index,
-        is_settled=found.is_settled,
-        caught_up=to_fields(found.caught_up),
-        last_index=found.last_index,
-        members=to_fields(tuple(found.match_index)),
-        match_indexes=found.match_index.values(),
+        membership=membership_to_proto(configuration.membership),
+        membership_index=configuration.index,
+        is_settled=configuration.is_settled,
+        caught_up=to_fields(configuration.caught_up),
+        last_index=configuration.last_index,
+        members=to_fields(tuple(configuration.match_index)),
+        match_indexes=configuration.match_index.values(),
     )
 
 

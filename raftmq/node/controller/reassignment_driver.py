@@ -99,10 +99,10 @@ class Operations:
 
         Raises the errors of ``operations.add_node``, and PreconditionFailed if the node does not respond.
         """
-        known = self._controller.image.nodes.get(node)
-        if not peer_host and not peer_port and known is not None:
-            peer_host = known.peer_host
-            peer_port = known.peer_port
+        node_record = self._controller.image.nodes.get(node)
+        if not peer_host and not peer_port and node_record is not None:
+            peer_host = node_record.peer_host
+            peer_port = node_record.peer_port
         cluster_operations.check_address(peer_host, peer_port)
         answered = await self._who(peer_host, peer_port, "peer_host")
         return await self._begin(
@@ -163,8 +163,8 @@ class Operations:
         Raises the errors of ``operations.repair_node``, and PreconditionFailed if the node does not respond.
         """
         answered = {
-            known.id.node: await self._who(known.peer_host, known.peer_port, "node_id")
-            for known in with_processes(self._controller.image, node)
+            node_record.id.node: await self._who(node_record.peer_host, node_record.peer_port, "node_id")
+            for node_record in with_processes(self._controller.image, node)
         }
         in_sync = await self._in_sync_after_elections()
         return await self._begin(
@@ -200,10 +200,10 @@ class Operations:
 
     def get(self, operation: int) -> OperationRecord:
         """Return the cluster operation (such as a node drain) with this id. Raises UnknownOperation."""
-        known = self._controller.image.operations.get(operation)
-        if known is None:
+        operation_record = self._controller.image.operations.get(operation)
+        if operation_record is None:
             raise UnknownOperation(f"there is no cluster operation {operation}", field="operation_id")
-        return known
+        return operation_record
 
     def waits(self, operation: OperationRecord) -> str:
         """Return what a running cluster operation was last seen waiting for, or why a finished operation ended."""
@@ -248,9 +248,9 @@ class Operations:
             number = self._controller.image.next_operation_id
             preview = self._controller.preview(lambda image: decide(image, now))
             operation = preview.operations[number]
-            begun = [one for one in preview.running() if one.id >= number]
+            begun = [started for started in preview.running() if started.id >= number]
             in_sync = self._in_sync(preview)
-            moves = [move for one in begun for move in moves_of(preview, one, in_sync)]
+            moves = [move for started in begun for move in moves_of(preview, started, in_sync)]
             size = (await self._measuring.survey(preview)).size if moves else {}
             return _checked(operation, self._foresee(preview, moves, size))
         decided = await self._controller.decide(lambda image: decide(image, now), timeout_ms)
@@ -277,12 +277,14 @@ class Operations:
         await self._controller.wait_for_leaders()
 
         def in_sync(image: MetadataImage) -> cluster_operations.InSync:
-            known = self._in_sync(image)
+            in_sync_by_group = self._in_sync(image)
             up = {node.id for node in image.nodes.values() if not node.fenced}
             for group in map(GroupId, range(first_new, image.next_group_id)):
-                if not known.get(group) and (found := image.partition(group)) is not None:
-                    known[group] = tuple(replica.node for replica in found[1].replicas if replica in up)
-            return known
+                if not in_sync_by_group.get(group) and (topic_and_partition := image.partition(group)) is not None:
+                    in_sync_by_group[group] = tuple(
+                        replica.node for replica in topic_and_partition[1].replicas if replica in up
+                    )
+            return in_sync_by_group
 
         return in_sync
 
@@ -407,7 +409,7 @@ class Operations:
         before = taken(partition.replicas)
         after = taken(partition.replicas_after)
         try:
-            found = await self._groups.configuration(partition.group, self._timeout_ms)
+            configuration = await self._groups.configuration(partition.group, self._timeout_ms)
         except RaftmqError:
             if down := _missing_voters(image, before) or _missing_voters(image, after):
                 return (
@@ -416,30 +418,32 @@ class Operations:
                 )
             raise
         if not _must_roll_back(image, operation, partition):
-            step = next_step(found, after)
+            step = next_step(configuration, after)
             is_final = step.target is not None and step.target.voters == frozenset(after)
-            if is_final and (waits_for := await self._verify_kept(image, operation, partition, found)):
+            if is_final and (waits_for := await self._verify_kept(image, operation, partition, configuration)):
                 return waits_for
-        elif set(after) < set(before) and found.membership.voters != frozenset(after):
-            step = self._fence(operation, partition, found)
+        elif set(after) < set(before) and configuration.membership.voters != frozenset(after):
+            step = self._fence(operation, partition, configuration)
         else:
-            step = rollback_step(found, before, after)
+            step = rollback_step(configuration, before, after)
         if step.target is not None:
             self._stepped = True
-            if step.target.voters != found.membership.voters and not await self._is_wanted(operation, partition):
+            if step.target.voters != configuration.membership.voters and not await self._is_wanted(
+                operation, partition
+            ):
                 return "the move has changed"
-            await self._groups.change(partition.group, found.index, step.target, self._timeout_ms)
+            await self._groups.change(partition.group, configuration.index, step.target, self._timeout_ms)
             return "the group's membership is changing"
         if not step.arrived:
             return step.waits
         self._stepped = True
-        has_moved = found.membership.voters == frozenset(after)
+        has_moved = configuration.membership.voters == frozenset(after)
         await self._decide(lambda image: _settled(image, operation, partition, has_moved, self._clock.wall_ms()))
         self._outdated.pop((operation.id, partition.group), None)
         return ""
 
     async def _verify_kept(
-        self, image: MetadataImage, operation: OperationRecord, partition: PartitionRecord, found: Configuration
+        self, image: MetadataImage, operation: OperationRecord, partition: PartitionRecord, configuration: Configuration
     ) -> str:
         """Return what a move waits for before it may remove replicas, or "". A lost disk holds no copy to protect."""
         before = set(filter(image.admits, partition.replicas))
@@ -450,7 +454,7 @@ class Operations:
             image,
             operation.id,
             partition.group,
-            found,
+            configuration,
             after,
             is_reduced=len(after) < len(before),
             added=after - before,
@@ -459,10 +463,10 @@ class Operations:
 
     async def _verify_metadata(self, image: MetadataImage, operation: OperationRecord) -> str:
         """Return what a drain or removal waits for before the operator may empty the node's disk, or ""."""
-        found = await self._groups.configuration(CONTROLLER_GROUP, self._timeout_ms)
-        voters = set(filter(image.admits, found.membership.voters))
+        configuration = await self._groups.configuration(CONTROLLER_GROUP, self._timeout_ms)
+        voters = set(filter(image.admits, configuration.membership.voters))
         return await self._kept_copies.verify(
-            image, operation.id, CONTROLLER_GROUP, found, voters, is_reduced=False, timeout_ms=self._timeout_ms
+            image, operation.id, CONTROLLER_GROUP, configuration, voters, is_reduced=False, timeout_ms=self._timeout_ms
         )
 
     async def _is_wanted(self, operation: OperationRecord, partition: PartitionRecord) -> bool:
@@ -473,23 +477,25 @@ class Operations:
         """
         await self._replicas.barrier(CONTROLLER_GROUP, self._timeout_ms)
         image = self._controller.image
-        found = image.partition(partition.group)
+        topic_and_partition = image.partition(partition.group)
         current = image.operations.get(operation.id)
-        if found is None or current is None or found[1] != partition:
+        if topic_and_partition is None or current is None or topic_and_partition[1] != partition:
             return False
         is_shrinking = set(taken(partition.replicas_after)) < set(partition.replicas)
         return not (is_shrinking and _must_roll_back(image, current, partition))
 
-    def _fence(self, operation: OperationRecord, partition: PartitionRecord, found: Configuration) -> Step:
+    def _fence(self, operation: OperationRecord, partition: PartitionRecord, configuration: Configuration) -> Step:
         """Return the next step in rolling back a move that only removes replicas, and has not removed them yet.
 
         There is nothing to undo, but the command that removes them may be in flight. Committing the same configuration
         again makes the group's leader reject it.
         """
-        if not found.is_settled:
-            return _wait_for_commit(found)
-        outdated = self._outdated.setdefault((operation.id, partition.group), found.index)
-        return Step(arrived=True) if found.index > outdated else Step(Membership(found.membership.voters))
+        if not configuration.is_settled:
+            return _wait_for_commit(configuration)
+        outdated = self._outdated.setdefault((operation.id, partition.group), configuration.index)
+        return (
+            Step(arrived=True) if configuration.index > outdated else Step(Membership(configuration.membership.voters))
+        )
 
     def _unsettled(self, image: MetadataImage, operation: OperationRecord) -> str:
         """Return what an operation that adds, drains or repairs a node still waits for, such as the node joining or
@@ -498,10 +504,10 @@ class Operations:
         members = self._metadata_group.membership
         node = operation.node
         waits = self._metadata_group.waits
-        known = image.nodes.get(node)
-        is_non_member = known is not None and not is_vacant(known.id) and known.id not in members.all
+        node_record = image.nodes.get(node)
+        is_non_member = node_record is not None and not is_vacant(node_record.id) and node_record.id not in members.all
         if operation.kind is OperationKind.ADD_NODE:
-            if known is None or known.id != operation.replica:
+            if node_record is None or node_record.id != operation.replica:
                 return f"node {node} has not registered yet: it must be running and able to reach this cluster"
             return waits if is_non_member else ""
         if operation.kind is OperationKind.DRAIN_NODE:
@@ -596,8 +602,8 @@ def _settled(
     """Return the metadata events that complete or abandon a replica move. If the operation consists of this one move,
     the events end the operation too.
     """
-    found = image.partition(partition.group)
-    if found is None or found[1] != partition:
+    topic_and_partition = image.partition(partition.group)
+    if topic_and_partition is None or topic_and_partition[1] != partition:
         return []
     end_move = cluster_operations.moved if has_moved else cluster_operations.abandoned
     decided = end_move(image, partition.group)
@@ -627,49 +633,49 @@ def _name_waited_for(nodes: Sequence[NodeId]) -> str:
     return f": waiting for node {listed(nodes)}" if nodes else ""
 
 
-def _name_late(found: Configuration, replicas: Iterable[ReplicaId]) -> str:
-    return _name_waited_for(sorted({replica.node for replica in replicas if replica not in found.caught_up}))
+def _name_late(configuration: Configuration, replicas: Iterable[ReplicaId]) -> str:
+    return _name_waited_for(sorted({replica.node for replica in replicas if replica not in configuration.caught_up}))
 
 
-def _wait_for_commit(found: Configuration) -> Step:
-    late = _name_late(found, found.membership.all_voters)
+def _wait_for_commit(configuration: Configuration) -> Step:
+    late = _name_late(configuration, configuration.membership.all_voters)
     return Step(waits=f"a change of the group's membership is being committed{late}")
 
 
-def next_step(found: Configuration, wanted: Collection[ReplicaId]) -> Step:
+def next_step(configuration: Configuration, wanted: Collection[ReplicaId]) -> Step:
     """Return the next Raft membership change that leads to a configuration with exactly the voters `wanted` and no
     learners, or what to wait for first.
     """
-    if not found.is_settled:
-        return _wait_for_commit(found)
+    if not configuration.is_settled:
+        return _wait_for_commit(configuration)
     goal = frozenset(wanted)
-    now = found.membership
+    now = configuration.membership
     newcomers = goal - now.voters
     if not newcomers <= now.learners:
         return Step(Membership(now.voters, learners=newcomers))
-    if late := sorted(newcomers - frozenset(found.caught_up)):
-        behind = found.last_index - found.match_index.get(late[0], 0)
+    if late := sorted(newcomers - frozenset(configuration.caught_up)):
+        behind = configuration.last_index - configuration.match_index.get(late[0], 0)
         return Step(waits=f"the replica on node {late[0].node} is catching up: {behind} entries behind")
-    if len(goal) < len(now.voters) and len(goal.intersection(found.caught_up)) < majority(len(goal)):
-        return Step(waits=f"too few of the replicas that stay are in sync{_name_late(found, goal)}")
+    if len(goal) < len(now.voters) and len(goal.intersection(configuration.caught_up)) < majority(len(goal)):
+        return Step(waits=f"too few of the replicas that stay are in sync{_name_late(configuration, goal)}")
     if now.voters != goal or now.learners:
         return Step(Membership(goal))
     return Step(arrived=True)
 
 
-def rollback_step(found: Configuration, before: Collection[ReplicaId], after: Collection[ReplicaId]) -> Step:
+def rollback_step(configuration: Configuration, before: Collection[ReplicaId], after: Collection[ReplicaId]) -> Step:
     """Return the next membership change that reverts a replica move, from the voters `after` back to `before`.
 
     A move can be reverted only while the new replica is not a voter. Once it is, the steps lead on to `after`, and
     ``arrived`` is true there too. Neither way promotes a replica, so neither waits for one. After a recovery, that is
     left to ``VoterRestorer``.
     """
-    if not found.is_settled:
-        return _wait_for_commit(found)
-    voters = found.membership.voters
+    if not configuration.is_settled:
+        return _wait_for_commit(configuration)
+    voters = configuration.membership.voters
     if voters <= frozenset(before) and voters != frozenset(after):
-        return next_step(found, voters)
-    return next_step(found, after)
+        return next_step(configuration, voters)
+    return next_step(configuration, after)
 
 
 REFILL_INTERVAL_S = 0.5
@@ -725,9 +731,13 @@ class VoterRestorer:
         and not lost, the metadata does not show that."""
         image = self._controller.image
         notices = self._replicas.leaders.values()
-        found = (image.partition(notice.group) for notice in notices if len(notice.in_sync) == 1 and era(notice.term))
-        partitions = (partition for _, partition in filter(None, found))
-        return {each.group: each for each in partitions if each.move is None and len(taken(each.replicas)) > 1}
+        pairs = (image.partition(notice.group) for notice in notices if len(notice.in_sync) == 1 and era(notice.term))
+        partitions = (partition for _, partition in filter(None, pairs))
+        return {
+            partition.group: partition
+            for partition in partitions
+            if partition.move is None and len(taken(partition.replicas)) > 1
+        }
 
     def _follow(self, image: MetadataImage) -> None:
         """Update, from the new metadata `image`, the set of partitions whose lost replicas have not been replaced yet.
@@ -747,11 +757,11 @@ class VoterRestorer:
 
     async def _step(self, partition: PartitionRecord) -> None:
         try:
-            found = await self._groups.configuration(partition.group, CALL_TIMEOUT_MS)
-            step = next_step(found, taken(partition.replicas))
+            configuration = await self._groups.configuration(partition.group, CALL_TIMEOUT_MS)
+            step = next_step(configuration, taken(partition.replicas))
             # Fewer voters could only be the goal of outdated metadata.
-            if step.target is not None and not step.target.voters < found.membership.voters:
-                await self._groups.change(partition.group, found.index, step.target, CALL_TIMEOUT_MS)
+            if step.target is not None and not step.target.voters < configuration.membership.voters:
+                await self._groups.change(partition.group, configuration.index, step.target, CALL_TIMEOUT_MS)
         except RaftmqError as error:
             _log.info("a recovered partition waits", group=partition.group, reason=error.message)
         else:

@@ -170,8 +170,8 @@ class Reconciler:
         names = None if before is None else touched(before.topics, image.topics)
         replicas = self._replicas
         if before is None or names is None or before.cluster_version != image.cluster_version:
-            known = (*replicas.groups, *replicas.leaders, *replicas.tombstones.groups, *self._missing)
-            return sorted({*image.groups, *known} - {CONTROLLER_GROUP})
+            local_groups = (*replicas.groups, *replicas.leaders, *replicas.tombstones.groups, *self._missing)
+            return sorted({*image.groups, *local_groups} - {CONTROLLER_GROUP})
         changed = [_changed_partitions(before.topics.get(name), image.topics.get(name)) for name in names]
         new = map(GroupId, range(before.next_group_id, image.next_group_id))
         return sorted({*new, *(partition.group for partitions in changed for partition in partitions)})
@@ -185,22 +185,25 @@ class Reconciler:
         replicas = self._replicas
         deleted = list[GroupId]()
         for group_id in group_ids:
-            found = image.partition(group_id)
+            topic_and_partition = image.partition(group_id)
             runs = replicas.group(group_id) is not None
-            if found is not None and replicas.me in (*found[1].replicas, *found[1].replicas_after):
-                topic = found[0]
+            if topic_and_partition is not None and replicas.me in (
+                *topic_and_partition[1].replicas,
+                *topic_and_partition[1].replicas_after,
+            ):
+                topic = topic_and_partition[0]
                 compacts = compaction(topic, image.cluster_version)
                 self._maintenance.apply_to(group_id, retention(topic), _window(topic), compacts)
                 if not runs:
-                    self._missing[group_id] = found
+                    self._missing[group_id] = topic_and_partition
                 continue
             self._missing.pop(group_id, None)
             self._maintenance.clear_settings(group_id)
             if _is_gone(group_id, image):
                 if runs:
                     _log.info("removing replica", group=group_id)
-                    replicas.drop(group_id, lives_on=found is not None)
-                if found is None:
+                    replicas.drop(group_id, lives_on=topic_and_partition is not None)
+                if topic_and_partition is None:
                     deleted.append(group_id)
         replicas.forget(deleted)
 

@@ -123,11 +123,11 @@ def make_plan(
     by_group: dict[GroupId, list[SurvivingReplica]] = {}
     for item in held:
         by_group.setdefault(item.group, []).append(item)
-    found = [_lost(replicas, nodes) for _, replicas in sorted(by_group.items())]
+    candidates = [_lost(replicas, nodes) for _, replicas in sorted(by_group.items())]
     for group, replicas in sorted(assigned.items()):
         if group not in by_group and not set(replicas) & set(nodes):
-            found.append(_recreated(group, replicas, nodes, terms.get(group, Term(0))))
-    lost = [item for item in found if item is not None]
+            candidates.append(_recreated(group, replicas, nodes, terms.get(group, Term(0))))
+    lost = [item for item in candidates if item is not None]
     given_up = tuple(sorted({member for group in lost for member in group.gone}))
     return QuorumRecoveryPlan(_digest(cluster_id, given_up, lost) if lost else "", given_up, tuple(lost))
 
@@ -160,25 +160,33 @@ def _lost(replicas: Sequence[SurvivingReplica], nodes: Collection[ReplicaId]) ->
     return LostGroup(best.group, best, tuple(sorted(left)), gone, term, damaged=tuple(damaged))
 
 
-def _completeness(one: SurvivingReplica) -> tuple[int, int, bool, int]:
+def _completeness(survivor: SurvivingReplica) -> tuple[int, int, bool, int]:
     """Return the sort key of a replica: its last term, then its last index, as in ``raft.forced_reconfiguration``.
 
     Between equal logs, a voter comes first because it can lead at once, and then the lowest node id.
     """
-    return one.last_term, one.last_index, one.votes, -one.replica.node
+    return survivor.last_term, survivor.last_index, survivor.votes, -survivor.replica.node
 
 
-def _is_majority(membership: Membership, there: Collection[ReplicaId]) -> bool:
-    return all(len(voters & set(there)) >= majority(len(voters)) for voters in halves(membership))
+def _is_majority(membership: Membership, present: Collection[ReplicaId]) -> bool:
+    return all(len(voters & set(present)) >= majority(len(voters)) for voters in halves(membership))
 
 
 def _digest(cluster_id: str, given_up: Sequence[ReplicaId], lost: Sequence[LostGroup]) -> str:
     """Return the id of a recovery plan: a hash of everything that an operator reviews before approving it."""
-    known = [
-        (one.group, one.best.replica, one.best.last_term, one.best.last_index, one.left, one.gone, *one.damaged)
-        for one in lost
+    summary = [
+        (
+            group.group,
+            group.best.replica,
+            group.best.last_term,
+            group.best.last_index,
+            group.left,
+            group.gone,
+            *group.damaged,
+        )
+        for group in lost
     ]
-    return hashlib.blake2b(repr((cluster_id, given_up, known)).encode(), digest_size=5).hexdigest()
+    return hashlib.blake2b(repr((cluster_id, given_up, summary)).encode(), digest_size=5).hexdigest()
 
 
 _log = structlog.get_logger(__name__)
@@ -271,7 +279,11 @@ class Recovery:
         if self.trouble:
             raise PreconditionFailed(self.trouble)
         survey = await self._survey()
-        informed = [one.replica.node for one in survey.held if one.group == CONTROLLER_GROUP and one.last_index]
+        informed = [
+            survivor.replica.node
+            for survivor in survey.held
+            if survivor.group == CONTROLLER_GROUP and survivor.last_index
+        ]
         if informed and not self._controller.image.nodes and self._me.node not in informed:
             raise NotReady(f"node {self._me.node} has no metadata to plan a recovery with: ask node {informed[0]}")
         plan = make_plan(
@@ -293,25 +305,27 @@ class Recovery:
         addresses = {node: at for node, at in sorted(self._addresses().items()) if node != self._me.node}
         request = question(self._controller.cluster_name, self._me)
         answers = await ask_all(addresses, self._identify, request, IDENTIFY_WITHIN_S)
-        there = [self._me]
+        present = [self._me]
         replaced = set[NodeId]()
         for node, answer in answers.items():
             if answer is not None and answer.me.node == node:
                 if answer.lost_history:
                     replaced.add(node)  # it waits for other nodes, which may have lost history too
                 elif answer.cluster_id == self._controller.cluster_id:
-                    there.append(ReplicaId(node, StoreId(answer.me.store)))
+                    present.append(ReplicaId(node, StoreId(answer.me.store)))
                 elif not answer.cluster_id:
                     replaced.add(node)
-        surveyed = await asyncio.gather(*(self._held_by(replica) for replica in there))
+        surveyed = await asyncio.gather(*(self._held_by(replica) for replica in present))
         held = [replica for replicas, _ in surveyed for replica in replicas]
         registered = {node.id for node in self._controller.image.nodes.values()}
-        used = {one.replica for one in held if one.last_index or one.is_damaged or not one.reads}
-        emptied = set(there) - registered - used if registered else set()
+        used = {
+            survivor.replica for survivor in held if survivor.last_index or survivor.is_damaged or not survivor.reads
+        }
+        emptied = set(present) - registered - used if registered else set()
         return ReplicaSurvey(
-            tuple(sorted(set(there) - emptied)),
-            tuple(one for one in held if one.replica not in emptied),
-            {disk: node.node for node, (_, heard) in zip(there, surveyed, strict=True) for disk in heard},
+            tuple(sorted(set(present) - emptied)),
+            tuple(survivor for survivor in held if survivor.replica not in emptied),
+            {disk: node.node for node, (_, heard) in zip(present, surveyed, strict=True) for disk in heard},
             frozenset(replaced),
             frozenset(disk.node for disk in emptied),
         )
@@ -395,14 +409,14 @@ class Recovery:
     async def _handle_survey(self, _request: Empty, _timeout_ms: int) -> peer_pb2.SurveyReplicasResponse:
         replicas = self._replicas
         now = self._clock.tick()
-        known = [replicas.recovering.held(replica) for replica in replicas.groups.values()]
+        held = [replicas.recovering.held(replica) for replica in replicas.groups.values()]
         heartbeats = replicas.heartbeats
         heard = [
             ReplicaId(node, heartbeats.peer(node).store)
             for node in heartbeats.nodes
             if heartbeats.silence(node, now) < self._heard_within_ms
         ]
-        return held_to_proto(known, heard)
+        return held_to_proto(held, heard)
 
     async def _handle_stand_back(
         self, request: peer_pb2.StandBackRequest, timeout_ms: int

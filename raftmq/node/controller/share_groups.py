@@ -49,8 +49,8 @@ async def handle_set_share_group(
     expected = from_message(ShareGroupSet, request.expected)
     group = from_message(ShareGroupSet, request.group)
     new = [
-        SetQueueGroup(one.topic, group.name, QUEUE_GROUP_SETTINGS.from_log(one.settings))
-        for one in request.new_queue_groups
+        SetQueueGroup(queue_group.topic, group.name, QUEUE_GROUP_SETTINGS.from_log(queue_group.settings))
+        for queue_group in request.new_queue_groups
     ]
     await controller.decide(lambda image: set_share_group(image, expected, group, new), timeout_ms)
     return Empty()

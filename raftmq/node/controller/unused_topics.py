@@ -207,13 +207,13 @@ class UnusedTopics:
         nodes = sorted(self._controller.image.nodes.values(), key=lambda node: node.id)
         asked_ms = _now_ms()
         request = _packed([topic.topic_id for topic in topics])
-        there = [node.id.node for node in nodes if not node.fenced]
-        answers = await asyncio.gather(*(self._ask(node, request) for node in there))
+        live_nodes = [node.id.node for node in nodes if not node.fenced]
+        answers = await asyncio.gather(*(self._ask(node, request) for node in live_nodes))
         down_ms = [self._controller.node_silence_ms(node.id.node) for node in nodes if node.fenced]
         unused: list[TopicRecord] = []
         for topic, *for_ms in zip(topics, *answers, strict=True):
             leaders = (self._replicas.leader_of(partition.group) for partition in topic.partitions)
-            is_led = all(leader is not None and leader[0] in there for leader in leaders)
+            is_led = all(leader is not None and leader[0] in live_nodes for leader in leaders)
             left_ms = _span_ms(topic) - (min(for_ms + down_ms) if is_led else 0)
             if left_ms <= 0:
                 unused.append(topic)

@@ -176,8 +176,8 @@ class GroupPositions:
             answer = await self.handle(request, ASK_WITHIN_MS)
         else:
             answer = await READ_POSITIONS.call(partial(self._forward, leader[0]), request, ASK_WITHIN_MS)
-        found = answer.positions
-        return {key_from_proto(position.partition): from_message(Consumers, position) for position in found}
+        positions = answer.positions
+        return {key_from_proto(position.partition): from_message(Consumers, position) for position in positions}
 
     # -- peer method -----------------------------------------------------------------------------------------------
 
@@ -195,8 +195,8 @@ class GroupPositions:
         wanted = set(asked.topic_ids)
         topics = self._metadata.image.topics.values()
         names = {topic.topic_id: topic.name for topic in topics if topic.topic_id in wanted}
-        found = consumers_of(machine.groups.values(), wanted, names)
+        consumers = consumers_of(machine.groups.values(), wanted, names)
         response = groups_pb2.ReadPositionsResponse()
-        for key in sorted(found):
-            response.positions.add(partition=key_to_proto(key), **to_fields(found[key]))
+        for key in sorted(consumers):
+            response.positions.add(partition=key_to_proto(key), **to_fields(consumers[key]))
         return response

@@ -214,21 +214,23 @@ class Coordinator:
             if heartbeat.assignor and self._image().cluster_version >= ASSIGNOR_VOTES:
                 return commands.Join(replace(member, vote=heartbeat.assignor), None, self._facts(member.topics, group))
             return commands.Join(member, heartbeat.assignor, self._facts(member.topics, group))
-        known = self._member(at, name, heartbeat)
+        existing_member = self._member(at, name, heartbeat)
         assert group is not None
         if heartbeat.epoch > group.epoch:
             raise StaleMember(
                 f"member epoch {heartbeat.epoch} is higher than the current epoch of consumer group {name}",
                 field="member_epoch",
             )
-        if member.topics and tuple(sorted(set(member.topics))) != known.topics:
-            return commands.Join(replace(known, topics=member.topics), None, self._facts(member.topics, group))
+        if member.topics and tuple(sorted(set(member.topics))) != existing_member.topics:
+            return commands.Join(
+                replace(existing_member, topics=member.topics), None, self._facts(member.topics, group)
+            )
         given_up = tuple(
             key
-            for key in group.revoking(known.member_id)
+            for key in group.revoking(existing_member.member_id)
             if key not in heartbeat.owned and group.owners[key].revoked <= heartbeat.epoch
         )
-        return commands.ConfirmRevocation(known.member_id, heartbeat.epoch, given_up) if given_up else None
+        return commands.ConfirmRevocation(existing_member.member_id, heartbeat.epoch, given_up) if given_up else None
 
     def _expect_trusted(self, at: GroupId, name: str, member_id: str) -> None:
         if self._session(at).is_expiring(name, member_id):
@@ -378,10 +380,12 @@ class Coordinator:
     def _session(self, at: GroupId) -> Sessions:
         """Return the member sessions of the current Raft term. All sessions restart when the term changes."""
         group = self.proposals.led(at)
-        known = self._sessions.get(at)
-        if known is None or known.term != group.node.term:
-            known = self._sessions[at] = Sessions(group.node.term, self.machine(at), self._clock.tick(), self.grace_ms)
-        return known
+        sessions = self._sessions.get(at)
+        if sessions is None or sessions.term != group.node.term:
+            sessions = self._sessions[at] = Sessions(
+                group.node.term, self.machine(at), self._clock.tick(), self.grace_ms
+            )
+        return sessions
 
     def _resting(self, at: GroupId, now: Tick) -> list[tuple[str, Change]]:
         """Return the commands that mark consumer groups without members as empty, and that expire them after the
@@ -439,8 +443,14 @@ class Coordinator:
         changes: list[tuple[str, Change]] = []
         for name, group in sorted(machine.groups.items()):
             facts = self._facts(sorted({topic for member in group.members.values() for topic in member.topics}), group)
-            known = {key.topic_id for key in (*group.offsets, *group.owners, *group.pending)}
-            deleted = tuple(sorted(it for it in known if image.has_heard_of(it) and it not in image.topic_names))
+            topic_ids = {key.topic_id for key in (*group.offsets, *group.owners, *group.pending)}
+            deleted = tuple(
+                sorted(
+                    topic_id
+                    for topic_id in topic_ids
+                    if image.has_heard_of(topic_id) and topic_id not in image.topic_names
+                )
+            )
             if deleted or {topic.name: topic for topic in facts} != group.facts:
                 changes.append((name, commands.TopicsChanged(facts, deleted)))
         if not changes:
@@ -452,24 +462,24 @@ class Coordinator:
         topic than this node, stored by the previous coordinator, that version is used.
         """
         image = self._image()
-        known = {} if group is None else group.facts
+        previous_facts = {} if group is None else group.facts
         facts: list[TopicMetadata] = []
         for name in names:
             topic = image.topics.get(name)
-            if name in known and _is_newer(known[name], topic, image):
-                facts.append(known[name])
+            if name in previous_facts and _is_newer(previous_facts[name], topic, image):
+                facts.append(previous_facts[name])
             elif topic is not None and topic.kind is TopicKind.RECORDS:
                 facts.append(_facts_of(topic, image))
         return tuple(facts)
 
 
-def _is_newer(known: TopicMetadata, topic: TopicRecord | None, image: MetadataImage) -> bool:
-    """Return whether a consumer group's copy of a topic's metadata (`known`) is newer than this node's (`image`): it
+def _is_newer(metadata: TopicMetadata, topic: TopicRecord | None, image: MetadataImage) -> bool:
+    """Return whether a consumer group's copy of a topic's metadata (`metadata`) is newer than this node's (`image`): it
     has a later topic id, or more partitions. Topics never shrink.
     """
-    if topic is not None and topic.topic_id == known.topic_id:
-        return known.partitions > len(topic.partitions)
-    return not image.has_heard_of(known.topic_id)
+    if topic is not None and topic.topic_id == metadata.topic_id:
+        return metadata.partitions > len(topic.partitions)
+    return not image.has_heard_of(metadata.topic_id)
 
 
 def _facts_of(topic: TopicRecord, image: MetadataImage) -> TopicMetadata:

@@ -49,7 +49,7 @@ def _added(group: ConsumerGroup, topic: TopicRecord) -> list[TopicPartition]:
     A group that reads only some partitions gets none, because an offset that never advances would hold back retention
     and producers.
     """
-    found: list[TopicPartition] = []
+    added: list[TopicPartition] = []
     for partition in topic.partitions:
         key = TopicPartition(topic.topic_id, partition.partition)
         if not partition.added_ms or key in group.offsets:
@@ -59,7 +59,7 @@ def _added(group: ConsumerGroup, topic: TopicRecord) -> list[TopicPartition]:
             for other in topic.partitions
             if other.added_ms < partition.added_ms
         ]
-        known = [offset.wall_ms for offset in before if offset is not None]
-        if len(known) == len(before) and min(known) < partition.added_ms + LATE_MS:
-            found.append(key)
-    return found
+        commit_times_ms = [offset.wall_ms for offset in before if offset is not None]
+        if len(commit_times_ms) == len(before) and min(commit_times_ms) < partition.added_ms + LATE_MS:
+            added.append(key)
+    return added

@@ -86,7 +86,7 @@ class Sessions:
         applied = self._machine.applied_index
         if self._calm is not None and self._calm[0] == applied and now < self._calm[1]:
             return []
-        found: list[tuple[str, str, str]] = []
+        lapsed_members: list[tuple[str, str, str]] = []
         expiring = self._expiring
         ends = list[int]()
         present = set()
@@ -107,12 +107,12 @@ class Sessions:
                     expiring.setdefault(key, f"did not release its partitions within {wait_timeout_ms} ms")
             if session.is_overdue(session.heard, session.deadline, now, extension):
                 expiring.setdefault(key, f"sent no heartbeat for {now - session.heard} ms")
-                found.append((name, member_id, expiring[key]))
+                lapsed_members.append((name, member_id, expiring[key]))
         for gone in self._of.keys() - present:
             del self._of[gone]
         self._expiring = {key: why for key, why in expiring.items() if key in present}
         self._calm = applied, Tick(min(ends, default=_NEVER))
-        return found
+        return lapsed_members
 
     def _members(self) -> Iterable[tuple[str, str, int]]:
         for name, group in self._machine.groups.items():

@@ -162,9 +162,9 @@ class TransactionEnds:
             failures = list(answer.failures)
         except RaftmqError as error:
             failures = [error.reason] * len(waiting)
-        for (_, told), failure in zip(waiting, failures, strict=True):
-            if not told.done():
-                told.set_result(failure)
+        for (_, future), failure in zip(waiting, failures, strict=True):
+            if not future.done():
+                future.set_result(failure)
 
     # -- peer method -----------------------------------------------------------------------------------------------
 

@@ -113,11 +113,15 @@ class TransactionCoordinator:
         `limit_ms` is the timeout of its transactions, and `new_id` allocates a producer id that the calling user owns.
         Raises FencedProducer, PreconditionFailed, and NotReady if the abort takes too long.
         """
-        known = self.machine(at).transactions.get(name)
-        if known is not None and known.state is State.OPEN and (expected is None or known.is_of(*expected)):
-            await self._change(at, name, commands.Abort(await self._spare(known), *(expected or ())), timeout_ms)
+        transaction = self.machine(at).transactions.get(name)
+        if (
+            transaction is not None
+            and transaction.state is State.OPEN
+            and (expected is None or transaction.is_of(*expected))
+        ):
+            await self._change(at, name, commands.Abort(await self._spare(transaction), *(expected or ())), timeout_ms)
         await self._wait_for_participants(at, name, timeout_ms)
-        spare = await new_id() if known is None else await self._spare(known)
+        spare = await new_id() if transaction is None else await self._spare(transaction)
         producer_id, epoch = expected or (0, 0)
         taken = await self._change(at, name, commands.TakeOver(limit_ms, spare, producer_id, epoch), timeout_ms)
         assert taken is not None, "an id that was just taken over is there"
@@ -135,8 +139,8 @@ class TransactionCoordinator:
         """Add partitions and consumer groups to the producer's transaction, and open one if none is open. Raises
         FencedProducer or NotReady.
         """
-        known = await self._known(at, name, timeout_ms)
-        if not known.is_of(*producer):
+        transaction = await self._known(at, name, timeout_ms)
+        if not transaction.is_of(*producer):
             # A leader that was deposed without knowing it may not have heard of the current producer.
             expect_user(await self._confirmed(at, name, timeout_ms), *producer)
         await self._wait_for_participants(at, name, timeout_ms)
@@ -157,9 +161,9 @@ class TransactionCoordinator:
 
         This uses a read barrier, because nothing else shows that a transaction that keeps its epoch has ended.
         """
-        known = await self._confirmed(at, name, timeout_ms)
-        expect_user(known, *producer)
-        if not _has(known, producer, partitions, groups):
+        transaction = await self._confirmed(at, name, timeout_ms)
+        expect_user(transaction, *producer)
+        if not _has(transaction, producer, partitions, groups):
             raise NotReady(
                 "the partition or consumer group is not in an open transaction: it was never added, or the "
                 "transaction ended",
@@ -178,8 +182,8 @@ class TransactionCoordinator:
     ) -> Transaction:
         """Commit or abort the open transaction. Raises FencedProducer, TransactionAborted, PreconditionFailed, and
         NotReady if the previous transaction takes too long to end."""
-        known = await self._known(at, name, timeout_ms)
-        if known.ended is not None and known.is_of(*producer) and not known.ended.is_of(*producer):
+        transaction = await self._known(at, name, timeout_ms)
+        if transaction.ended is not None and transaction.is_of(*producer) and not transaction.ended.is_of(*producer):
             await self._wait_for_participants(at, name, timeout_ms)
         spare = ProducerId(0) if keep_epoch else await self._spare(await self._known(at, name, timeout_ms))
         change = commands.End(*producer, commit, spare, keep_epoch, keep_epoch and self._ends.may_be_numbered())
@@ -189,10 +193,10 @@ class TransactionCoordinator:
 
     async def abort(self, at: GroupId, name: str, timeout_ms: int) -> bool:
         """Abort the open transaction and fence its producer. Return whether one was open."""
-        known = await self._confirmed(at, name, timeout_ms)
-        if known.state is not State.OPEN:
+        transaction = await self._confirmed(at, name, timeout_ms)
+        if transaction.state is not State.OPEN:
             return False
-        change = commands.Abort(await self._spare(known), known.producer_id, known.epoch)
+        change = commands.Abort(await self._spare(transaction), transaction.producer_id, transaction.epoch)
         await self._change(at, name, change, timeout_ms)
         return True
 
@@ -204,18 +208,18 @@ class TransactionCoordinator:
 
     async def _confirmed(self, at: GroupId, name: str, timeout_ms: int) -> Transaction:
         """Return the state of a transactional id after a read barrier. Raises UnknownTransaction."""
-        known = (await self.confirmed(at, timeout_ms)).transactions.get(name)
-        if known is None:
+        transaction = (await self.confirmed(at, timeout_ms)).transactions.get(name)
+        if transaction is None:
             raise UnknownTransaction(f"there is no transactional id {name}", field="transaction.id")
-        return known
+        return transaction
 
-    async def _spare(self, known: Transaction) -> ProducerId:
+    async def _spare(self, transaction: Transaction) -> ProducerId:
         """Allocate a replacement producer id, owned by the same user, if the current one is close to its maximum epoch.
         Otherwise return 0.
         """
-        if known.epoch + 3 < EPOCH_MAX:
+        if transaction.epoch + 3 < EPOCH_MAX:
             return ProducerId(0)
-        return ProducerId(known.producer_id >> NUMBER_BITS << NUMBER_BITS | await self._new_id())
+        return ProducerId(transaction.producer_id >> NUMBER_BITS << NUMBER_BITS | await self._new_id())
 
     async def _change(self, at: GroupId, name: str, change: Change, timeout_ms: int) -> Transaction | None:
         after = await self._proposals.change(at, name, change, timeout_ms)
@@ -227,32 +231,32 @@ class TransactionCoordinator:
 
     async def _wait_for_participants(self, at: GroupId, name: str, timeout_ms: int) -> None:
         """Wait until all participants have applied the last commit or abort. Raises NotReady after `timeout_ms`."""
-        known = self.machine(at).transactions.get(name)
-        if known is None or not known.state.is_ending:
+        transaction = self.machine(at).transactions.get(name)
+        if transaction is None or not transaction.state.is_ending:
             return
         try:
             async with asyncio.timeout(timeout_ms / 1000):
-                await self._tell(at, name, known).is_over.wait()
+                await self._tell(at, name, transaction).is_over.wait()
         except TimeoutError:
             raise NotReady(
                 "the previous transaction has not yet ended on all its participants", retry_after_ms=100
             ) from None
 
-    def _tell(self, at: GroupId, name: str, known: Transaction) -> _EndNotification:
+    def _tell(self, at: GroupId, name: str, transaction: Transaction) -> _EndNotification:
         """Start delivering a transaction's commit or abort to its participants, unless delivery is already in
         progress.
         """
-        assert known.ended is not None, "what is ending has an end"
+        assert transaction.ended is not None, "what is ending has an end"
         telling = self._telling.get((at, name))
-        if telling is None or telling.end != known.ended:
-            telling = self._telling[at, name] = _EndNotification(known.ended)
-            telling.task = supervised(self._tell_all(at, name, known, telling), f"end-transaction-{at}")
+        if telling is None or telling.end != transaction.ended:
+            telling = self._telling[at, name] = _EndNotification(transaction.ended)
+            telling.task = supervised(self._tell_all(at, name, transaction, telling), f"end-transaction-{at}")
         return telling
 
-    async def _tell_all(self, at: GroupId, name: str, known: Transaction, telling: _EndNotification) -> None:
+    async def _tell_all(self, at: GroupId, name: str, transaction: Transaction, telling: _EndNotification) -> None:
         last = telling.end
         try:
-            await self._ends.tell(last, self._proposals.led(at).node.term, known.partitions, known.groups)
+            await self._ends.tell(last, self._proposals.led(at).node.term, transaction.partitions, transaction.groups)
             # Waiters resume in this pass of the loop or later, so their changes follow Finish in the log.
             telling.is_over.set()
             await self._proposals.change(
@@ -270,14 +274,16 @@ class TransactionCoordinator:
 
         A leader that was just elected reports the ages as of the last entry that it has applied.
         """
-        found: list[int] = []
+        ages_ms: list[int] = []
         for at, replica in self._replicas.coordinated.items():
             machine = replica.machine
             if isinstance(machine, TransactionsMachine) and machine.unsettled:
                 log_tick = self.log_tick(at) if replica.can_serve() else machine.log_tick
                 unsettled = map(machine.transactions.__getitem__, machine.unsettled)
-                found += [log_tick - known.started_tick for known in unsettled if known.state is State.OPEN]
-        return found
+                ages_ms += [
+                    log_tick - transaction.started_tick for transaction in unsettled if transaction.state is State.OPEN
+                ]
+        return ages_ms
 
     # -- maintenance -----------------------------------------------------------------------------------------------
 
@@ -314,19 +320,19 @@ class TransactionCoordinator:
         due: list[tuple[str, Awaitable[object]]] = []
         log_tick = self.log_tick(at) if machine.unsettled else 0
         for name in list(machine.unsettled):
-            known = machine.transactions[name]
-            if known.state.is_ending:
-                self._tell(at, name, known)
-            elif known.is_overdue(log_tick):
-                _log.warning("transaction aborted", transaction=name, open_ms=log_tick - known.started_tick)
+            transaction = machine.transactions[name]
+            if transaction.state.is_ending:
+                self._tell(at, name, transaction)
+            elif transaction.is_overdue(log_tick):
+                _log.warning("transaction aborted", transaction=name, open_ms=log_tick - transaction.started_tick)
                 due.append((name, self.abort(at, name, COMMAND_TIMEOUT_MS)))
         if machine.transactions and self._clock.tick() >= self._next_forget.get(at, Tick(0)):
             self._next_forget[at] = Tick(self._clock.tick() + FORGET_LOOK_MS)
             before = self.log_tick(at) - FORGOTTEN_MS
             due += [
                 (name, self._change(at, name, commands.Forget(before), COMMAND_TIMEOUT_MS))
-                for name, known in machine.transactions.items()
-                if known.used_tick <= before and name not in machine.unsettled
+                for name, transaction in machine.transactions.items()
+                if transaction.used_tick <= before and name not in machine.unsettled
             ]
         return due
 
@@ -339,12 +345,12 @@ class TransactionCoordinator:
 
 
 def _has(
-    known: Transaction, producer: tuple[int, int], partitions: Iterable[TopicPartition], groups: Iterable[str]
+    transaction: Transaction, producer: tuple[int, int], partitions: Iterable[TopicPartition], groups: Iterable[str]
 ) -> bool:
     """Return whether all these participants already belong to the producer's open transaction."""
     return (
-        known.state is State.OPEN
-        and known.is_of(*producer)
-        and known.partitions.issuperset(partitions)
-        and known.groups.issuperset(groups)
+        transaction.state is State.OPEN
+        and transaction.is_of(*producer)
+        and transaction.partitions.issuperset(partitions)
+        and transaction.groups.issuperset(groups)
     )

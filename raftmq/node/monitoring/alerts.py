@@ -53,7 +53,7 @@ def of_nodes(snapshot: Snapshot) -> Iterator[Concern]:
 
 def _split(text: str) -> tuple[str, str]:
     """Split a status line into a title and a detail."""
-    at = min((found for mark in (": ", ". ") if (found := text.find(mark)) > 0), default=len(text))
+    at = min((position for mark in (": ", ". ") if (position := text.find(mark)) > 0), default=len(text))
     title = text[:at]
     rest = text[at + 2 :]
     return title[:1].upper() + title[1:], rest[:1].upper() + rest[1:]
@@ -81,10 +81,10 @@ def of_partitions(
     for parts, urgency, what, means in kinds:
         if total := sum(part.count for part in parts):
             examples = sorted(
-                (one for part in parts for one in part.examples),
-                key=lambda one: (is_own(one.topic), one.topic, one.partition),
+                (example for part in parts for example in part.examples),
+                key=lambda example: (is_own(example.topic), example.topic, example.partition),
             )[:EXAMPLES]
-            named = ", ".join(f"{one.topic}/{one.partition}" for one in examples)
+            named = ", ".join(f"{example.topic}/{example.partition}" for example in examples)
             more = f" and {total - len(examples):,} more" * (total > len(examples))
             title = f"{_partitions(total, sum(part.internal for part in parts))} {what}"
             yield Concern(urgency=urgency, title=title, detail=f"{named}{more}: {means}.", partition=examples[0])
@@ -174,13 +174,13 @@ def of_queues(queues: Iterable[monitoring_pb2.QueueActivity]) -> Iterator[Concer
 
 
 def of_transactions(transactions: Iterable[transactions_pb2.TransactionListing]) -> Iterator[Concern]:
-    for one in transactions:
-        if (open_ms := one.open_for.ToMilliseconds()) >= GRACE_PERIOD_MS:
+    for transaction in transactions:
+        if (open_ms := transaction.open_for.ToMilliseconds()) >= GRACE_PERIOD_MS:
             yield Concern(
                 urgency=URGENCY_NOW,
-                title=f"Transaction {one.id} is hanging",
+                title=f"Transaction {transaction.id} is hanging",
                 lasting=milliseconds(open_ms),
                 detail="It blocks the consumers of its partitions.",
-                transaction=one.id,
+                transaction=transaction.id,
                 remedy=monitoring_pb2.REMEDY_ABORT_TRANSACTION,
             )

@@ -106,12 +106,12 @@ class ConnectionService:
         )
 
     async def _own(self, request: ListConnectionsRequest, sees: Sees) -> ListConnectionsResponse:
-        def is_wanted(one: ConsumerState | LeaseHolder) -> bool:
+        def is_wanted(consumer: ConsumerState | LeaseHolder) -> bool:
             return (
-                request.topic in ("", one.topic)
-                and request.group in ("", one.group)
-                and sees(Resource.TOPIC, one.topic)
-                and (not one.group or sees(Resource.GROUP, one.group))
+                request.topic in ("", consumer.topic)
+                and request.group in ("", consumer.group)
+                and sees(Resource.TOPIC, consumer.topic)
+                and (not consumer.group or sees(Resource.GROUP, consumer.group))
             )
 
         response = ListConnectionsResponse(header=self._view.controller_header())
@@ -128,7 +128,7 @@ class ConnectionService:
                 if request.include_channels:
                     row.channels.extend(self._channel(channel, is_wanted) for channel in activity.channels())
                 names = [row.id, row.address, row.user, row.client_name]
-                names += [one.queue_name or one.topic for one in row.consumers]
+                names += [consumer.queue_name or consumer.topic for consumer in row.consumers]
                 if any(text in name.lower() for name in names):
                     response.connections.append(row)
         return response
@@ -187,15 +187,17 @@ class ConnectionService:
     # -- closing -----------------------------------------------------------------------------------------------------
 
     def _owner(self, request: CloseConnectionRequest) -> AtNode | None:
-        if (found := _ID.fullmatch(request.id)) is None:
+        if (match := _ID.fullmatch(request.id)) is None:
             raise InvalidArgument("must be the id of a connection, such as 2-1-17", field="id")
         if len(request.reason.encode()) > REASON_BYTES_MAX:
             raise InvalidArgument(f"must have at most {REASON_BYTES_MAX} bytes", field="reason")
-        node = NodeId(int(found[1]))
+        node = NodeId(int(match[1]))
         return AtNode(node) if node != self._view.controller.node_id and node in self._nodes.with_me() else None
 
     async def close_connection(self, request: CloseConnectionRequest, context: CallContext) -> CloseConnectionResponse:
-        activity = next((one for one in self._dispatcher.connections if self._id(one) == request.id), None)
+        activity = next(
+            (connection for connection in self._dispatcher.connections if self._id(connection) == request.id), None
+        )
         if activity is None:
             raise NotFound(f"there is no connection {request.id}: it may have ended already", field="id")
         _log.info(
@@ -219,22 +221,22 @@ def add_leases(row: Connection, holders: Holders) -> None:
     for consumer in row.consumers:
         if consumer.is_queue and row.protocol != "amqp":  # AMQP connections count their own messages
             workers = holders.get((consumer.topic, consumer.group, consumer.name), ())
-            held = [one for one in workers if not consumer.partitions or one.partition in consumer.partitions]
+            held = [holder for holder in workers if not consumer.partitions or holder.partition in consumer.partitions]
             if held:
-                consumer.unacknowledged = sum(one.unacknowledged for one in held)
+                consumer.unacknowledged = sum(holder.unacknowledged for holder in held)
                 consumer.oldest_unacknowledged.FromMilliseconds(max(map(_oldest_ms, held)))
         if consumer.unacknowledged or consumer.idle_for.seconds < ACTIVE_S:
             kept.append(consumer)
-    kept.sort(key=lambda one: (-_oldest_ms(one), one.topic, one.group, one.name))
-    row.consumer_count, row.unacknowledged = len(kept), sum(one.unacknowledged for one in kept)
+    kept.sort(key=lambda consumer: (-_oldest_ms(consumer), consumer.topic, consumer.group, consumer.name))
+    row.consumer_count, row.unacknowledged = len(kept), sum(consumer.unacknowledged for consumer in kept)
     if row.unacknowledged:
         row.oldest_unacknowledged.FromMilliseconds(_oldest_ms(kept[0]))
     del row.consumers[:]
     row.consumers.extend(kept[:CONSUMERS_LISTED])
 
 
-def _oldest_ms(one: Consumer | LeaseHolder) -> int:
-    return one.oldest_unacknowledged.ToMilliseconds()
+def _oldest_ms(consumer: Consumer | LeaseHolder) -> int:
+    return consumer.oldest_unacknowledged.ToMilliseconds()
 
 
 def _text(name: str) -> str:

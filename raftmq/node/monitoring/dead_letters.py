@@ -131,15 +131,21 @@ class DeadLetterMethods:
             return await self._list_partition(request)
         response = monitoring_pb2.ListMessagesResponse(header=self._view.header())
         limit = request.limit or LIMIT
-        own = replace(context.narrowed(LIMIT_MS), forwarded=False)
+        unforwarded_context = replace(context.narrowed(LIMIT_MS), forwarded=False)
         for partition in self._partitions(request)[request.start.partition :]:
-            if len(response.messages) >= limit or response.ByteSize() > PEEK_BYTES or own.remaining_ms < PARTITION_MS:
+            if (
+                len(response.messages) >= limit
+                or response.ByteSize() > PEEK_BYTES
+                or unforwarded_context.remaining_ms < PARTITION_MS
+            ):
                 response.next.partition = partition.partition
                 break
             part = deepcopy(request)
             part.partition, part.limit = partition.partition, limit - len(response.messages)
             try:
-                answer = await self._dispatcher.call(rpc_methods.LIST_MESSAGES, part, own.narrowed(PARTITION_MS))
+                answer = await self._dispatcher.call(
+                    rpc_methods.LIST_MESSAGES, part, unforwarded_context.narrowed(PARTITION_MS)
+                )
             except (Unavailable, DeadlineExceeded, Unimplemented):  # Unimplemented: the leader runs an older release
                 response.silent_partitions.append(partition.partition)
                 continue
@@ -175,16 +181,16 @@ async def _messages(leader: GroupCalls, request: Listing, first: int) -> AsyncGe
     if state is RecordState.PARKED:
         async for _, letters in _scan_dead_letters(leader, request.filter, first):
             for offset, _ in letters:
-                found, _ = await peek(leader, PeekRequest(state, offset, 1))
-                if found and found[0].offset == offset:  # else it was redriven meanwhile
-                    yield found[0]
+                messages, _ = await peek(leader, PeekRequest(state, offset, 1))
+                if messages and messages[0].offset == offset:  # else it was redriven meanwhile
+                    yield messages[0]
         return
     following: int | None = first
     while following is not None:
-        found, following = await peek(leader, PeekRequest(state, following, (request.limit or LIMIT) + 1))
-        for peeked in found:
+        messages, following = await peek(leader, PeekRequest(state, following, (request.limit or LIMIT) + 1))
+        for peeked in messages:
             yield peeked
-        if not found:
+        if not messages:
             return  # a listing does not scan records that the group has not reached
 
 

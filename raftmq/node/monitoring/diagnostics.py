@@ -76,9 +76,9 @@ def explain_cluster(snapshot: Snapshot) -> Explanation:
     state = health(snapshot)
     if state.level is Level.HEALTHY:
         return Explanation(state.level, f"the cluster is healthy: {'; '.join(state.reasons)}")
-    found = Explanation(state.level, state.reasons[0], list(state.reasons[1:]))
+    explanation = Explanation(state.level, state.reasons[0], list(state.reasons[1:]))
     for node in sorted({*snapshot.silent, *(pair[0] for pair in snapshot.lost)}):
-        found.steps.append((f"diagnose node {node}", f"raftmq explain node {node}"))
+        explanation.steps.append((f"diagnose node {node}", f"raftmq explain node {node}"))
     cannot_be_written = (
         (topic, partition)
         for topic, partition in snapshot.partitions
@@ -86,13 +86,13 @@ def explain_cluster(snapshot: Snapshot) -> Explanation:
     )
     for topic, partition in cannot_be_written:
         name = f"{topic.name}/{partition.partition}"
-        found.steps.append(
+        explanation.steps.append(
             (f"diagnose partition {name}", f"raftmq explain partition {topic.name} {partition.partition}")
         )
-        if len(found.steps) >= 5:
+        if len(explanation.steps) >= 5:
             break
-    found.steps.append(("show the status of all nodes and partitions", "raftmq cluster status"))
-    return found
+    explanation.steps.append(("show the status of all nodes and partitions", "raftmq cluster status"))
+    return explanation
 
 
 # -- a partition -------------------------------------------------------------------------------------------------------

@@ -130,8 +130,8 @@ def _partition_line(part: groups_pb2.GroupPartition, now_ms: int) -> str:
 
 def unseen(group: queue_pb2.DescribeGroupResponse) -> list[Position]:
     """Return the partitions that have messages which the work queue (queue group) has not read from the log yet."""
-    found = [Position(group.group.topic, part.partition) for part in group.partitions if part.unseen]
-    return found[:PARTITIONS_SHOWN]
+    positions = [Position(group.group.topic, part.partition) for part in group.partitions if part.unseen]
+    return positions[:PARTITIONS_SHOWN]
 
 
 def name_sources(sources: Sequence[monitoring_pb2.DeadLetterSource]) -> str:

@@ -93,12 +93,12 @@ async def find_holding(
                 broker_pb2.ListOffsetsRequest(topic=position.topic, partitions=[position.partition]),
                 context,
             )
-            (known,) = bounds.partitions
-            begin = known.last_stable_offset
-            if begin < known.high_watermark and (position.offset is None or position.offset >= begin):
-                found = await _name(calls, context, Position(position.topic, position.partition, begin))
-                if found is not None:
-                    return found
+            (offsets,) = bounds.partitions
+            begin = offsets.last_stable_offset
+            if begin < offsets.high_watermark and (position.offset is None or position.offset >= begin):
+                transaction = await _name(calls, context, Position(position.topic, position.partition, begin))
+                if transaction is not None:
+                    return transaction
     except RaftmqError:
         pass
     return None
@@ -116,7 +116,7 @@ async def _name(calls: InternalCalls, context: CallContext, at: Position) -> Han
         transactions_pb2.ListTransactionsRequest(states=_NOT_ENDED),
         context,
     )
-    named = next((one for one in answer.transactions if one.producer_id == producer_id), None)
+    named = next((transaction for transaction in answer.transactions if transaction.producer_id == producer_id), None)
     if named is not None:
         open_ms = named.open_for.ToMilliseconds()  # 0: it is decided, and its marker is on the way
         return HangingTransaction(at, named.id, open_ms) if open_ms >= SHORT_MS else None

@@ -53,14 +53,14 @@ class History:
 
 
 def join(histories: Iterable[monitoring_pb2.History]) -> monitoring_pb2.History:
-    known = [(_interval(history), history) for history in histories if history.series]
-    if not known:
+    with_intervals = [(_interval(history), history) for history in histories if history.series]
+    if not with_intervals:
         return monitoring_pb2.History()
-    last = max(interval for interval, _ in known)
-    length = max(last - interval + len(history.series[0].values) for interval, history in known)
+    last = max(interval for interval, _ in with_intervals)
+    length = max(last - interval + len(history.series[0].values) for interval, history in with_intervals)
     length = min(length, SAMPLES)
     columns: dict[str, list[float]] = {}
-    for interval, history in known:
+    for interval, history in with_intervals:
         for series in history.series:
             column = columns.setdefault(series.name, [math.nan] * length)
             for back, value in enumerate(reversed(series.values), start=last - interval + 1):
@@ -70,10 +70,10 @@ def join(histories: Iterable[monitoring_pb2.History]) -> monitoring_pb2.History:
     return history_of(last, columns)
 
 
-def _joined(name: str, one: float, other: float) -> float:
-    if math.isnan(one) or math.isnan(other):
-        return other if math.isnan(one) else one
-    return max(one, other) if name in MAXIMA else one + other
+def _joined(name: str, first: float, other: float) -> float:
+    if math.isnan(first) or math.isnan(other):
+        return other if math.isnan(first) else first
+    return max(first, other) if name in MAXIMA else first + other
 
 
 def _interval(history: monitoring_pb2.History) -> int:

@@ -62,13 +62,13 @@ class ClusterSnapshots:
 
     async def _take(self) -> Snapshot:
         loop = asyncio.get_running_loop()
-        known = self._nodes.with_me()
-        answers = await asyncio.gather(*map(self._describe, known))
-        silent = [node for node, answer in zip(known, answers, strict=True) if isinstance(answer, str)]
+        nodes = self._nodes.with_me()
+        answers = await asyncio.gather(*map(self._describe, nodes))
+        silent = [node for node, answer in zip(nodes, answers, strict=True) if isinstance(answer, str)]
         accepted = await asyncio.gather(*[self._nodes.accepts(node) for node in silent])
         hanging = frozenset(node for node, is_there in zip(silent, accepted, strict=True) if is_there)
         # Run off the event loop: with a thousand topics this takes as long as handling hundreds of records.
-        snapshot, cpu_s = await asyncio.to_thread(_joined, dict(zip(known, answers, strict=True)), hanging)
+        snapshot, cpu_s = await asyncio.to_thread(_joined, dict(zip(nodes, answers, strict=True)), hanging)
         self._fresh_until = loop.time() + max(KEPT_S, cpu_s / SHARE)
         return snapshot
 

@@ -54,8 +54,8 @@ class Scan:
             part = await self._step(first, first + size)
             if part is None:
                 break
-            found, searched = part
-            response.records.extend(found if search.oldest_first else reversed(found))
+            matches, searched = part
+            response.records.extend(matches if search.oldest_first else reversed(matches))
             response.searched += searched
             rest.first, rest.end = (first + size, rest.end) if search.oldest_first else (rest.first, first)
             if searched or not is_listing:  # compaction gaps must not produce an empty page
@@ -70,7 +70,7 @@ class Scan:
         """Search the offsets in [offset, end). Return the matching records in offset order and the number of records
         scanned, or None if the deadline has passed.
         """
-        found: list[monitoring_pb2.FoundRecord] = []
+        matches: list[monitoring_pb2.FoundRecord] = []
         searched = 0
         while offset < end:
             if asyncio.get_running_loop().time() >= self._deadline:
@@ -89,12 +89,12 @@ class Scan:
                     break
                 searched += 1
                 if self._fits(stored.record):
-                    found.append(self._found(stored))
+                    matches.append(self._found(stored))
             if answer.next_offset <= offset:
                 break
             offset = answer.next_offset  # also skips filtered-out records
             await pause()
-        return found, searched
+        return matches, searched
 
     def _fits(self, record: types_pb2.Record) -> bool:
         if self._key is not None and not (record.key == self._key and record.HasField("key")):
@@ -146,13 +146,13 @@ def page(
     """Return the first `limit` records of all `scans` by time, and where to continue. This modifies `scans`."""
     by_time = merge(
         *(scan.records for scan in scans),
-        key=lambda found: (found.record.append_time_ms, found.partition, found.record.offset),
+        key=lambda match: (match.record.append_time_ms, match.partition, match.record.offset),
         reverse=not oldest_first,
     )
     response = monitoring_pb2.SearchRecordsResponse(
         records=list(islice(by_time, limit)), searched=sum(scan.searched for scan in scans)
     )
-    shown = [found.partition for found in response.records]
+    shown = [match.partition for match in response.records]
     for scan in scans:
         take_back(scan, shown.count(scan.rest.partition), oldest_first=oldest_first)
         if scan.rest.first < scan.rest.end:

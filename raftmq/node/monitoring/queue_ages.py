@@ -39,10 +39,10 @@ class QueueAges:
 
     def age_ms(self, key: Key, now: Backlog, wall_ms: int) -> int:
         """Return the age of the oldest message. If that has changed since the last sample, return the age it had."""
-        known = self._known.get(key)
-        if known is None or now.oldest is None:
+        sample = self._known.get(key)
+        if sample is None or now.oldest is None:
             return 0
-        return max(0, (wall_ms if known.offset == now.oldest else known.sampled_ms) - known.since_ms)
+        return max(0, (wall_ms if sample.offset == now.oldest else sample.sampled_ms) - sample.since_ms)
 
     def is_scheduled(self, key: Key) -> bool:
         return key in self._known and self._known[key].is_scheduled
@@ -51,8 +51,8 @@ class QueueAges:
         """Read the append times that are missing, for at most half an interval. The others are first next time."""
         oldest = {key: now.oldest for key, now in backlogs.items() if now.oldest is not None}
         self._known = {
-            key: known._replace(sampled_ms=wall_ms) if known.offset == oldest[key] else known
-            for key, known in self._known.items()
+            key: sample._replace(sampled_ms=wall_ms) if sample.offset == oldest[key] else sample
+            for key, sample in self._known.items()
             if key in oldest
         }
         missing = [key for key, offset in oldest.items() if key not in self._known or self._known[key].offset != offset]

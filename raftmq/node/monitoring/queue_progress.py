@@ -251,18 +251,20 @@ class _Past:
         now = self.backlog
         timeout_ms = max(wait_ms, self._usual_ms)
         is_stalled = self.stalled_ms >= timeout_ms
-        if (one := now.failing) and one.failures >= (2 if is_stalled or one.blocks_key else FAILURES):
-            lasting_ms = wall_ms - one.since_ms if one.since_ms else self.failing_ms
+        if (suspect := now.failing) and suspect.failures >= (2 if is_stalled or suspect.blocks_key else FAILURES):
+            lasting_ms = wall_ms - suspect.since_ms if suspect.since_ms else self.failing_ms
             if lasting_ms >= wait_ms:
-                return Progress(_blocking(one, monitoring_pb2.QUEUE_STATE_FAILING_MESSAGE), lasting_ms, one)
-        if one := now.held:
+                return Progress(_blocking(suspect, monitoring_pb2.QUEUE_STATE_FAILING_MESSAGE), lasting_ms, suspect)
+        if suspect := now.held:
             allowed_ms = max(timeout_ms, now.promise.lease_ms, self.term_ms)
             others_wait = now.size or now.in_flight > 1 or self.discarded
-            if not (one.blocks_key or (is_stalled and others_wait)):
+            if not (suspect.blocks_key or (is_stalled and others_wait)):
                 allowed_ms = max(allowed_ms, HELD_MAX_MS)
             if self.held_ms >= allowed_ms:
-                lasting_ms = max(self.held_ms, wall_ms - one.since_ms if one.since_ms else 0)
-                return Progress(_blocking(one, monitoring_pb2.QUEUE_STATE_HUNG_CONSUMER), lasting_ms, one, is_held=True)
+                lasting_ms = max(self.held_ms, wall_ms - suspect.since_ms if suspect.since_ms else 0)
+                return Progress(
+                    _blocking(suspect, monitoring_pb2.QUEUE_STATE_HUNG_CONSUMER), lasting_ms, suspect, is_held=True
+                )
         if self.failures and self.failures[2] >= FAILED_SAMPLES and self.failures[1] - self.failures[0] >= timeout_ms:
             return Progress(monitoring_pb2.QUEUE_STATE_FAILING_MESSAGE, self.clock_ms - self.failures[0])
         if self.behind_ms and not is_stalled:
@@ -292,10 +294,10 @@ class QueueProgress(Generic[KeyT]):
         """Record samples that were taken `seconds` after the last ones, and forget the queues that are missing.
         `age_ms` returns the age of a queue's oldest message.
         """
-        known = self._past
+        past_by_key = self._past
         latest = {}
         for key, now in backlogs.items():
-            past = known.get(key)
+            past = past_by_key.get(key)
             if past is not None and now is past.backlog:
                 if past.is_quiet:
                     continue
@@ -304,7 +306,7 @@ class QueueProgress(Generic[KeyT]):
                     continue
             if past is None or not past.backlog.promise.wait_ms:  # The time of a pause does not count.
                 before = now if past is None else past.backlog
-                past = known[key] = _Past(
+                past = past_by_key[key] = _Past(
                     before._replace(size=0, unread_from=None, oldest=None, held=None, failing=None)
                 )
             returned = max(0, now.returned - past.backlog.returned)
@@ -312,5 +314,5 @@ class QueueProgress(Generic[KeyT]):
             progress = past.diagnose(wall_ms, age_ms(key)) if now.promise.wait_ms else _HEALTHY
             latest[key] = progress._replace(redelivered_per_s=returned / seconds)
         self.latest = latest
-        if len(known) > len(backlogs):
-            self._past = {key: known[key] for key in backlogs}
+        if len(past_by_key) > len(backlogs):
+            self._past = {key: past_by_key[key] for key in backlogs}

@@ -148,7 +148,7 @@ class QueueSampler:
     async def _confirm_deserted(self) -> None:
         """Ask the cluster about unattended queues whose consumers may be busy with another node's partitions."""
         latest = self._progress.latest
-        topics = {self._sampled[key].topic for key, one in latest.items() if one.unattended_ms}
+        topics = {self._sampled[key].topic for key, progress in latest.items() if progress.unattended_ms}
         topics = {topic for topic in topics if self._is_partitioned(topic)}
         rows: Iterable[monitoring_pb2.QueueActivity] = ()
         if topics and self.ask_cluster is not None:
@@ -167,14 +167,14 @@ class QueueSampler:
         before = self._readings if image is self._read_in else {}
         self._readings = {}
         self._read_in = image
-        found: list[_QueueReading] = []
+        readings: list[_QueueReading] = []
         for group_id, replica in self._replicas.led.items():
-            known = before.get(group_id)
-            if known is None or known[0] != replica.machine.applied_index:
-                known = replica.machine.applied_index, [self._read(*one) for one in self._queues_of(replica)]
-            self._readings[group_id] = known
-            found += known[1]
-        return found
+            cached = before.get(group_id)
+            if cached is None or cached[0] != replica.machine.applied_index:
+                cached = replica.machine.applied_index, [self._read(*queue) for queue in self._queues_of(replica)]
+            self._readings[group_id] = cached
+            readings += cached[1]
+        return readings
 
     def _read(
         self, key: tuple[int, int], group: QueueGroup, machine: PartitionMachine, replica: Replica
@@ -194,16 +194,16 @@ class QueueSampler:
         before = self._acknowledged
         acknowledged = {}
         levels: dict[int, QueueLevels] = {}
-        for key, topic, _, own, backlog in readings:
+        for key, topic, _, queue_levels, backlog in readings:
             count = backlog.acknowledged
             acknowledged[key], more = count, count - before.get(key, count)
             if more <= 0 and topic not in published and key[0] not in levels:
-                levels[key[0]] = own
+                levels[key[0]] = queue_levels
                 continue
             total = levels.get(key[0]) or QueueLevels(0, 0, published.get(topic, 0), 0)
             levels[key[0]] = total._replace(
-                ready=total.ready + own.ready,
-                unacknowledged=total.unacknowledged + own.unacknowledged,
+                ready=total.ready + queue_levels.ready,
+                unacknowledged=total.unacknowledged + queue_levels.unacknowledged,
                 acknowledged_per_s=total.acknowledged_per_s + max(0, more) / seconds,
             )
         self._acknowledged = acknowledged
@@ -219,41 +219,41 @@ class QueueSampler:
         ages_ms: dict[tuple[str, str], int] = {}
         rows: dict[tuple[str, str], monitoring_pb2.QueueActivity] = {}
         for key, latest in self._progress.latest.items():
-            if (known := queues.get(key[0])) is None:
+            if (group_record := queues.get(key[0])) is None:
                 continue
-            place = self._sampled[key].topic, known.name
+            place = self._sampled[key].topic, group_record.name
             ages_ms[place] = max(ages_ms.get(place, 0), self._ages.age_ms(key, self._backlogs[key], wall_ms))
             is_suspect = latest.unattended_ms or latest.state != monitoring_pb2.QUEUE_STATE_HEALTHY
             if is_suspect and (replica := led.get(GroupId(key[1]))) is not None:
-                for part in (self._part(*one) for one in self._queues_of(replica) if one[0] == key):
+                for part in (self._part(*queue) for queue in self._queues_of(replica) if queue[0] == key):
                     if (row := rows.setdefault(place, part)) is not part:
                         add_queue(row, part)
-        found = {place: (monitoring_pb2.QUEUE_STATE_HEALTHY, age_ms) for place, age_ms in ages_ms.items()}
+        gauges = {place: (monitoring_pb2.QUEUE_STATE_HEALTHY, age_ms) for place, age_ms in ages_ms.items()}
         for place, row in rows.items():
             row.is_busy |= self._is_partitioned(row.topic) and place not in self._deserted
             settle_state(row)
-            found[place] = row.state, ages_ms[place]
+            gauges[place] = row.state, ages_ms[place]
         for _, row in self.transient.stuck():
-            found[row.topic, row.group] = row.state, row.oldest_age.ToMilliseconds()
-        return found
+            gauges[row.topic, row.group] = row.state, row.oldest_age.ToMilliseconds()
+        return gauges
 
     def rows(self, topic: str = "") -> list[monitoring_pb2.QueueActivity]:
         """Return each queue's message counts in the partitions that this node leads, and its consumers on this node.
         `topic` restricts the counts unless it is empty.
         """
         image = self._controller.image
-        found: dict[tuple[str, str], monitoring_pb2.QueueActivity] = {}
+        rows: dict[tuple[str, str], monitoring_pb2.QueueActivity] = {}
         for key, group, machine, replica in self._led_queues():
             if topic not in ("", image.groups[replica.id][0]):
                 continue
             part = self._part(key, group, machine, replica)
-            if (row := found.setdefault((part.topic, part.group), part)) is not part:
+            if (row := rows.setdefault((part.topic, part.group), part)) is not part:
                 add_queue(row, part)
             elif (levels := self.history.latest(key[0])) is not None:
                 row.published_per_s = levels.published_per_s
                 row.acknowledged_per_s = levels.acknowledged_per_s
-        self._add_consumers(found)
-        return list(found.values())
+        self._add_consumers(rows)
+        return list(rows.values())
 
     def _part(
         self, key: Key, group: QueueGroup, machine: PartitionMachine, replica: Replica
@@ -261,11 +261,15 @@ class QueueSampler:
         """Return the current counts of a queue in one partition, and what its samples have shown."""
         image = self._controller.image
         wall_ms = self._clock.wall_ms()
-        known, counts, (topic, partition) = image.queue_groups[key[0]], GroupCounts.of(group), image.groups[replica.id]
+        group_record, counts, (topic, partition) = (
+            image.queue_groups[key[0]],
+            GroupCounts.of(group),
+            image.groups[replica.id],
+        )
         part = monitoring_pb2.QueueActivity(
             topic=topic,
-            group=known.name,
-            paused=known.settings.paused,
+            group=group_record.name,
+            paused=group_record.settings.paused,
             ready=counts.ready,
             waiting=counts.waiting,
             leased=counts.leased,
@@ -274,9 +278,9 @@ class QueueSampler:
             unseen=replica.extents.hidden.visible(counts.frontier, machine.next_offset),
             parked_lately=self._trends.parked_lately(key, self._sample(key, group)),
             open_breakers=int(group.breaker_until > log_tick_now(replica, machine, self._clock)),
-            workers=() if known.name == AMQP else group.leases.holders,  # nodes lease for AMQP consumers
+            workers=() if group_record.name == AMQP else group.leases.holders,  # nodes lease for AMQP consumers
         )
-        if counts.parked and known.settings.dead_letter_remove and known.settings.has_dead_letters:
+        if counts.parked and group_record.settings.dead_letter_remove and group_record.settings.has_dead_letters:
             first = group.parked.get(next(group.offsets_in(RecordState.PARKED)))
             part.forwarding = counts.parked if first is not None and wall_ms - first.wall_ms < FORWARDING_MS else 0
         latest = self._progress.latest.get(key)

@@ -170,7 +170,7 @@ class Activity:
         """
         image = self._controller.image
         behind = _furthest_by_topic(lag for lag in self._lags() if not lag[0] or sees(Resource.GROUP, lag[0]))
-        found: list[monitoring_pb2.TopicActivity] = []
+        activities: list[monitoring_pb2.TopicActivity] = []
         for name in names or image.topics:
             topic = image.topics.get(name)
             if topic is None:
@@ -194,8 +194,8 @@ class Activity:
             if name in behind:
                 message.slowest_group, message.lag, lag_ms = behind[name]
                 message.lag_time.FromMilliseconds(lag_ms)
-            found.append(message)
-        return found
+            activities.append(message)
+        return activities
 
     def groups(self, sees: Sees = everything) -> list[monitoring_pb2.GroupActivity]:
         """Return the members, lag and progress of the consumer groups that this node coordinates. Lag counts only in
@@ -205,33 +205,33 @@ class Activity:
         for name, topic, partition, lag in self._lags():
             if sees(Resource.TOPIC, topic):
                 lags[name][topic, partition] = lag
-        found: list[monitoring_pb2.GroupActivity] = []
+        activities: list[monitoring_pb2.GroupActivity] = []
         for group in self._coordinator.led_groups():
             read = {topic for member in group.members.values() for topic in member.topics}
             read |= {topic for topic, _ in lags[group.name]}
-            known = lags[group.name].values()
+            group_lags = lags[group.name].values()
             message = monitoring_pb2.GroupActivity(
-                group=group.name, members=group.size, topics=sorted(read), lag=sum(lag.records for lag in known)
+                group=group.name, members=group.size, topics=sorted(read), lag=sum(lag.records for lag in group_lags)
             )
-            message.lag_time.FromMilliseconds(max((lag.age_ms for lag in known), default=0))
+            message.lag_time.FromMilliseconds(max((lag.age_ms for lag in group_lags), default=0))
             message.progress = progress(group, lags[group.name], self._controller.image, self._clock.wall_ms())
-            found.append(message)
-        return found
+            activities.append(message)
+        return activities
 
     def short(self) -> monitoring_pb2.ShortPartitions:
         """Return the partitions that this node leads and that are under-replicated or have too few in-sync replicas to
         accept writes.
         """
         image = self._controller.image
-        found = monitoring_pb2.ShortPartitions()
+        short_partitions = monitoring_pb2.ShortPartitions()
         for group_id, replica in self._replicas.groups.items():
             if replica.is_leader and (place := image.groups.get(group_id)) is not None:
                 in_sync = len(self._replicas.in_sync(group_id))
                 if 0 < in_sync < image.topics[place[0]].settings.min_in_sync_replicas:
-                    note(found.unwritable, *place)
+                    note(short_partitions.unwritable, *place)
                 elif 0 < in_sync < len(replica.voters()):
-                    note(found.under_replicated, *place)
-        return found
+                    note(short_partitions.under_replicated, *place)
+        return short_partitions
 
     def _led(self, group_id: GroupId) -> Replica | None:
         group = self._replicas.group(group_id)
@@ -259,14 +259,14 @@ def progress(
 
 def by_topic(flows: Mapping[GroupId, Flow], image: MetadataImage) -> defaultdict[str, Flow]:
     """Sum the traffic of each topic's partitions."""
-    found: defaultdict[str, Flow] = defaultdict(Flow)
+    flows_by_topic: defaultdict[str, Flow] = defaultdict(Flow)
     for group, flow in flows.items():
         if group in image.groups:
-            sums = found[image.groups[group][0]]
+            sums = flows_by_topic[image.groups[group][0]]
             sums.batches += flow.batches
             sums.records += flow.records
             sums.bytes += flow.bytes
-    return found
+    return flows_by_topic
 
 
 def stream_lags(positions: Iterable[StreamPosition], view: MetadataView) -> list[tuple[str, str, int, Lag]]:
@@ -289,11 +289,11 @@ def _furthest_by_topic(lags: Iterable[tuple[str, str, int, Lag]]) -> dict[str, t
     for group, topic, _, lag in lags:
         records[topic, group] += lag.records
         ages[topic, group] = max(ages.get((topic, group), 0), lag.age_ms)
-    found: dict[str, tuple[str, int, int]] = {}
+    furthest: dict[str, tuple[str, int, int]] = {}
     for (topic, group), age_ms in ages.items():
-        if records[topic, group] and age_ms >= found.get(topic, ("", 0, 0))[2]:
-            found[topic] = (group, records[topic, group], age_ms)
-    return found
+        if records[topic, group] and age_ms >= furthest.get(topic, ("", 0, 0))[2]:
+            furthest[topic] = (group, records[topic, group], age_ms)
+    return furthest
 
 
 def quantile(spread: Spread, before: Sequence[int], share: float) -> float:

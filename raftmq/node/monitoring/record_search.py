@@ -104,23 +104,23 @@ class SearchMethods:
             for number, part in bounds.items()
         }
         for wanted in request.ranges:
-            if (known := ranges.get(wanted.partition)) is not None:
-                known.first = max(known.first, wanted.first)
-                known.end = min(known.end, wanted.end) if wanted.HasField("end") else known.end
+            if (offset_range := ranges.get(wanted.partition)) is not None:
+                offset_range.first = max(offset_range.first, wanted.first)
+                offset_range.end = min(offset_range.end, wanted.end) if wanted.HasField("end") else offset_range.end
         for field, limit in (("since", "first"), ("until", "end")):
             if request.HasField(field) and not request.ranges:  # type: ignore[arg-type]
                 asked = broker_pb2.ListOffsetsRequest(
                     topic=request.topic, partitions=ranges, appended_at=getattr(request, field)
                 )
                 then = await self._bounds(asked, context)
-                ranges = {number: known for number, known in ranges.items() if number in then}
-                for number, known in ranges.items():
-                    setattr(known, limit, min(known.end, then[number].offset_appended_at))
+                ranges = {number: offset_range for number, offset_range in ranges.items() if number in then}
+                for number, offset_range in ranges.items():
+                    setattr(offset_range, limit, min(offset_range.end, then[number].offset_appended_at))
         return list(ranges.values())
 
     async def _scans(self, request: Search, ranges: Sequence[Range], context: CallContext) -> list[Scanned]:
         """Scan the ranges, omitting partitions whose leaders do not respond. Raises if none responds."""
-        each = Search(
+        search = Search(
             topic=request.topic,
             text=request.text,
             newest=request.newest,
@@ -133,7 +133,7 @@ class SearchMethods:
         async def ask(part: Range) -> Scanned:
             if part.first >= part.end:
                 return Scanned(rest=part)
-            asked = monitoring_pb2.ScanPartitionRequest(search=each)
+            asked = monitoring_pb2.ScanPartitionRequest(search=search)
             asked.search.ranges.append(part)
             try:
                 answer = await self._dispatcher.call(rpc_methods.SCAN_PARTITION, asked, context)
@@ -210,7 +210,7 @@ class SearchMethods:
 
         await asyncio.gather(*(work() for _ in range(TOPICS_AT_ONCE)))
         response.topics_left_out += len(waiting)
-        response.found.sort(key=lambda found: found.topic)
+        response.found.sort(key=lambda match: match.topic)
         return response
 
     async def _find_in(
@@ -226,7 +226,7 @@ class SearchMethods:
             response.topics_left_out += 1
             return
         response.topics_searched += 1
-        response.found.extend(monitoring_pb2.FoundKey(topic=topic.name, newest=found) for found in answer.records)
+        response.found.extend(monitoring_pb2.FoundKey(topic=topic.name, newest=match) for match in answer.records)
 
 
 def _check(request: Search, prefix: str = "") -> None:

@@ -41,9 +41,9 @@ class AllNodes:
         async def ask(node: NodeId) -> ResponseT | None:
             part: Any = deepcopy(request)
             part.node_id = node
-            own = CallContext.starting(context.within(PART_MS), caller, wait_for_leader=False)
+            part_context = CallContext.starting(context.within(PART_MS), caller, wait_for_leader=False)
             try:
-                return await self._dispatcher.call(method, part, own)
+                return await self._dispatcher.call(method, part, part_context)
             except RaftmqError:
                 return None
 

@@ -134,7 +134,7 @@ class MonitoringService:
         else:
             parts = await self._all_nodes.call(rpc_methods.GET_HISTORY, request, context)
             past = metric_history.join(part.history for part in parts)
-            usages = [one for part in parts for one in part.usages]
+            usages = [usage for part in parts for usage in part.usages]
         return monitoring_pb2.GetHistoryResponse(header=self._view.controller_header(), history=past, usages=usages)
 
     async def _queue_history(
@@ -147,7 +147,7 @@ class MonitoringService:
         parts = await self._all_nodes.call(rpc_methods.GET_HISTORY, request, context)
         # Nodes of earlier releases ignore the queue, and send their own series.
         return metric_history.join(
-            part.history for part in parts if all(one.name in QueueLevels._fields for one in part.history.series)
+            part.history for part in parts if all(series.name in QueueLevels._fields for series in part.history.series)
         )
 
     async def list_concerns(
@@ -168,7 +168,7 @@ class MonitoringService:
             if topic.kind is TopicKind.RECORDS:
                 response.topics += 1
                 response.partitions += len(topic.partitions)
-        found = alerts.worst_first(
+        concerns = alerts.worst_first(
             [
                 *alerts.of_nodes(snapshot),
                 *alerts.of_partitions(leaderless, [part.short for part in parts]),
@@ -177,8 +177,8 @@ class MonitoringService:
                 *alerts.of_transactions(transactions),
             ]
         )
-        response.total = len(found)
-        response.concerns.extend(map(alerts.with_runbook, found[:CONCERNS_MAX]))
+        response.total = len(concerns)
+        response.concerns.extend(map(alerts.with_runbook, concerns[:CONCERNS_MAX]))
         response.notices.extend(notices(snapshot))
         response.nodes.extend(node_overviews(snapshot))
         return response
@@ -211,9 +211,11 @@ class MonitoringService:
 
     async def _open_transactions(self, context: CallContext) -> Sequence[transactions_pb2.TransactionListing]:
         request = transactions_pb2.ListTransactionsRequest(states=[transactions_pb2.TRANSACTION_STATE_OPEN])
-        own = CallContext.starting(context.within(PART_MS), self._all_nodes.caller(context), wait_for_leader=False)
+        part_context = CallContext.starting(
+            context.within(PART_MS), self._all_nodes.caller(context), wait_for_leader=False
+        )
         try:
-            answer = await self._dispatcher.call(rpc_methods.LIST_TRANSACTIONS, request, own)
+            answer = await self._dispatcher.call(rpc_methods.LIST_TRANSACTIONS, request, part_context)
         except RaftmqError:
             return ()  # a coordinator has no leader, which raises its own alert
         return list(answer.transactions)
@@ -266,12 +268,12 @@ class MonitoringService:
             for activity in answer.topics:
                 if activity.topic in rows:
                     _add_topic(rows[activity.topic], activity)
-        found = list(rows.values())
+        topic_rows = list(rows.values())
         if not is_by_name:
-            found = paging.page(
-                request, found, lambda row: row.topic, lambda row: -row.bytes_in_per_s - row.bytes_out_per_s
+            topic_rows = paging.page(
+                request, topic_rows, lambda row: row.topic, lambda row: -row.bytes_in_per_s - row.bytes_out_per_s
             )
-        response.topics.extend(found)
+        response.topics.extend(topic_rows)
         return response
 
     def _topic_row(self, topic: TopicRecord) -> monitoring_pb2.TopicActivity:
@@ -395,23 +397,23 @@ class MonitoringService:
     async def explain(
         self, request: monitoring_pb2.ExplainRequest, context: CallContext
     ) -> monitoring_pb2.ExplainResponse:
-        found = await self._explained(request, context)
-        diagnostics.link_runbook(found, request.WhichOneof("subject"))
+        explanation = await self._explained(request, context)
+        diagnostics.link_runbook(explanation, request.WhichOneof("subject"))
         is_cut_off = bool(self._dispatcher.connections.rejection) or self._dispatcher.has_lost_quorum(CONTROLLER_GROUP)
         if is_cut_off:
-            diagnostics.warn_of_partial_view(found, self._view.controller.node_id)
+            diagnostics.warn_of_partial_view(explanation, self._view.controller.node_id)
         return monitoring_pb2.ExplainResponse(
             header=self._view.controller_header(),
-            level=LEVELS[found.level],
-            cause=found.cause,
-            evidence=found.evidence,
-            steps=[monitoring_pb2.NextStep(text=text, command=command) for text, command in found.steps],
+            level=LEVELS[explanation.level],
+            cause=explanation.cause,
+            evidence=explanation.evidence,
+            steps=[monitoring_pb2.NextStep(text=text, command=command) for text, command in explanation.steps],
             is_cut_off=is_cut_off,
         )
 
     async def _explained(self, request: monitoring_pb2.ExplainRequest, context: CallContext) -> Explanation:
         dispatcher = self._dispatcher
-        own = CallContext.starting(context.within(LIMIT_MS), self._all_nodes.caller(context))
+        call_context = CallContext.starting(context.within(LIMIT_MS), self._all_nodes.caller(context))
         match request.WhichOneof("subject"):
             case "partition":
                 wanted = request.partition
@@ -423,7 +425,7 @@ class MonitoringService:
                         state = diagnostics.explain_partition(snapshot, topic, topic.partitions[wanted.partition], sees)
                         at = Position(wanted.topic, wanted.partition)
                         return (
-                            await self._explain_blocking_transaction(state, [at], own)
+                            await self._explain_blocking_transaction(state, [at], call_context)
                             if state.level is Level.HEALTHY
                             else state
                         )
@@ -433,11 +435,11 @@ class MonitoringService:
                 )
             case "group":
                 asked = groups_pb2.DescribeConsumerGroupRequest(group=request.group)
-                group = await dispatcher.call(rpc_methods.DESCRIBE_CONSUMER_GROUP, asked, own)
+                group = await dispatcher.call(rpc_methods.DESCRIBE_CONSUMER_GROUP, asked, call_context)
                 state = group_diagnostics.explain_group(group, self._clock.wall_ms())
                 behind = group_diagnostics.standing(group) if group.members else ()
                 return (
-                    await self._explain_blocking_transaction(state, behind, own)
+                    await self._explain_blocking_transaction(state, behind, call_context)
                     if state.level is Level.DEGRADED
                     else state
                 )
@@ -447,7 +449,7 @@ class MonitoringService:
                 rows, transient, _ = await self._queues(listing, context)
                 if transient and asked_queue.topic and asked_queue.group == AMQP:
                     return group_diagnostics.explain_transient_queue(transient[0])
-                queue = await dispatcher.call(rpc_methods.DESCRIBE_GROUP, asked_queue, own)
+                queue = await dispatcher.call(rpc_methods.DESCRIBE_GROUP, asked_queue, call_context)
                 sources = self._dead_letter_sources(request.queue.topic, dispatcher.sees(context.caller))
                 is_leased = any(part.leased for part in queue.partitions)
                 held_ms = await self._oldest_unacknowledged_ms(request.queue, context) if is_leased else 0
@@ -457,18 +459,18 @@ class MonitoringService:
                 )
                 unseen = group_diagnostics.unseen(queue)
                 return (
-                    await self._explain_blocking_transaction(state, unseen, own)
+                    await self._explain_blocking_transaction(state, unseen, call_context)
                     if state.level is Level.DEGRADED
                     else state
                 )
             case "node_id":
-                found = diagnostics.explain_node((await self._node_snapshot())[0], request.node_id)
-                if found is None:
+                explanation = diagnostics.explain_node((await self._node_snapshot())[0], request.node_id)
+                if explanation is None:
                     raise UnknownNode(f"there is no node {request.node_id}", field="node_id")
-                return found
+                return explanation
             case "operation_id":
                 operation = cluster_pb2.GetOperationRequest(operation_id=request.operation_id)
-                answer = await dispatcher.call(rpc_methods.GET_OPERATION, operation, own)
+                answer = await dispatcher.call(rpc_methods.GET_OPERATION, operation, call_context)
                 return diagnostics.explain_operation(
                     protobuf_conversion.operation(answer.operation), self._clock.wall_ms()
                 )
@@ -487,8 +489,8 @@ class MonitoringService:
             state=queue_pb2.MESSAGE_STATE_DELAYED,
             max_messages=min(worst.delayed, FAILURES_SAMPLED),
         )
-        own = CallContext.starting(context.within(LIMIT_MS), NODE)
-        response = await self._dispatcher.call(rpc_methods.PEEK, request, own)
+        call_context = CallContext.starting(context.within(LIMIT_MS), NODE)
+        response = await self._dispatcher.call(rpc_methods.PEEK, request, call_context)
         return max((message.failures for message in response.messages), default=0)
 
     async def _oldest_unacknowledged_ms(self, queue: monitoring_pb2.QueueSubject, context: CallContext) -> int:
@@ -497,8 +499,8 @@ class MonitoringService:
         The lookup uses the node's own permissions, and the result identifies no client.
         """
         request = connections_pb2.ListConnectionsRequest(topic=queue.topic, group=queue.group, limit=1)
-        own = CallContext.starting(context.within(LIMIT_MS), NODE)
-        response = await self._dispatcher.call(rpc_methods.LIST_CONNECTIONS, request, own)
+        call_context = CallContext.starting(context.within(LIMIT_MS), NODE)
+        response = await self._dispatcher.call(rpc_methods.LIST_CONNECTIONS, request, call_context)
         return max((row.oldest_unacknowledged.ToMilliseconds() for row in response.connections), default=0)
 
     async def _explain_blocking_transaction(
@@ -579,28 +581,28 @@ class MonitoringService:
         The time of reading is unknown, because only the time of a group's latest commit is stored.
         """
         dispatcher = self._dispatcher
-        own = CallContext.starting(context.within(PART_MS), context.caller)
+        call_context = CallContext.starting(context.within(PART_MS), context.caller)
         listing = groups_pb2.ListConsumerGroupsRequest()
         wanted = groups_pb2.TopicPartitions(topic=request.topic, partitions=[request.partition])
 
         async def committed(name: str) -> Iterable[groups_pb2.CommittedOffset]:
             asked = groups_pb2.FetchOffsetsRequest(group=name, topics=[wanted])
             try:
-                answer = await dispatcher.call(rpc_methods.FETCH_OFFSETS, asked, own)
+                answer = await dispatcher.call(rpc_methods.FETCH_OFFSETS, asked, call_context)
             except RaftmqError:
                 return ()
             return answer.offsets
 
         try:
-            listed = await dispatcher.call(rpc_methods.LIST_CONSUMER_GROUPS, listing, own)
+            listed = await dispatcher.call(rpc_methods.LIST_CONSUMER_GROUPS, listing, call_context)
         except RaftmqError:
             return ()  # the trace is still useful without the coordinators
         names = [group.group for group in listed.groups[:GROUPS_ASKED]]
-        found = zip(names, await asyncio.gather(*map(committed, names)), strict=True)
+        offsets_by_group = zip(names, await asyncio.gather(*map(committed, names)), strict=True)
         kind = monitoring_pb2.RECORD_EVENT_KIND_READ
         events = [
             record_trace.event(appended_ms, kind, name, detail=f"has since committed offset {part.offset}")
-            for name, offsets in found
+            for name, offsets in offsets_by_group
             for part in offsets
             if part.offset > request.offset
         ]

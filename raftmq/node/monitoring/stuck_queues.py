@@ -34,9 +34,9 @@ def add_progress(row: monitoring_pb2.QueueActivity, latest: Progress, partition:
         row.state_for.FromMilliseconds(latest.lasting_ms)
     if latest.unattended_ms:
         row.unattended_for.FromMilliseconds(latest.unattended_ms)
-    if (one := latest.suspect) is not None:
+    if (suspect := latest.suspect) is not None:
         message = row.stuck_message
-        message.partition, message.offset, message.failures = partition, one.offset, one.failures
+        message.partition, message.offset, message.failures = partition, suspect.offset, suspect.failures
         message.is_held = latest.is_held
 
 

@@ -36,8 +36,8 @@ class TransientQueues:
 
     def sample(self, wall_ms: int, seconds: float) -> None:
         before = self._samples
-        self._samples = {(one.topic, one.born): one for one in self.read("")}
-        backlogs = {key: one.backlog for key, one in self._samples.items()}
+        self._samples = {(sample.topic, sample.born): sample for sample in self.read("")}
+        backlogs = {key: sample.backlog for key, sample in self._samples.items()}
         self._progress.add(wall_ms, seconds, backlogs, lambda key: self._samples[key].oldest_ms)
         self._acknowledged_per_s = {
             key: (backlogs[key].acknowledged - before[key].backlog.acknowledged) / seconds
@@ -55,7 +55,7 @@ class TransientQueues:
 
     def named(self, topic: str) -> list[tuple[str, monitoring_pb2.QueueActivity]]:
         """Return the queue with this name, if there is one, in the form of `stuck`."""
-        return [(topic, self._row(one)) for one in self.read(topic)]
+        return [(topic, self._row(sample)) for sample in self.read(topic)]
 
     def _row(self, sample: TransientSample) -> monitoring_pb2.QueueActivity:
         key = sample.topic, sample.born

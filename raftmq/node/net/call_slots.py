@@ -65,11 +65,11 @@ class CallSlots:
 
     def take(self, user: str) -> bool:
         """Take a slot if that needs no wait, and return whether it was taken."""
-        own = self._by_user.get(user, 0)
-        if self._slots.free <= 0 and own >= self._limit // FEW_CALLS_DIVISOR:
+        user_calls = self._by_user.get(user, 0)
+        if self._slots.free <= 0 and user_calls >= self._limit // FEW_CALLS_DIVISOR:
             return False
         self._slots.free -= 1
-        self._by_user[user] = own + 1
+        self._by_user[user] = user_calls + 1
         return True
 
     async def wait(self, user: str, method: str) -> None:

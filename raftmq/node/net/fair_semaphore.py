@@ -36,8 +36,8 @@ class FairSemaphore:
 
     def is_crowded(self, lane: Hashable) -> bool:
         """Return whether several tasks wait in `lane`, and no fewer than in the average lane."""
-        own = len(self._lanes.get(lane, ()))
-        return own > 1 and (own + 1) * len(self._lanes) > self.waiting
+        lane_length = len(self._lanes.get(lane, ()))
+        return lane_length > 1 and (lane_length + 1) * len(self._lanes) > self.waiting
 
     def release(self) -> None:
         self.free += 1

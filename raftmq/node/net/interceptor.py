@@ -138,10 +138,10 @@ class CallInterceptor(aio.ServerInterceptor):  # type: ignore[type-arg]  # canno
         method = handler_call_details.method
         if not handler:  # None for an unknown method, despite the type stubs
             return self._unknown(method)
-        known = self._wrapped.get(method)
-        if known is None or known[0] is not handler:
-            known = self._wrapped[method] = (handler, self._wrap(method, handler))
-        return known[1]
+        cached = self._wrapped.get(method)
+        if cached is None or cached[0] is not handler:
+            cached = self._wrapped[method] = (handler, self._wrap(method, handler))
+        return cached[1]
 
     def _wrap(self, method: str, handler: Handler) -> Handler:
         """Wrap a gRPC handler so that raftmq reads and parses its requests, instead of gRPC. gRPC would wait

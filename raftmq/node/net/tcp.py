@@ -54,7 +54,9 @@ class PortListener:
         """Start listening, and return the port. Raises OSError if the address is in use or does not belong to this
         machine."""
         with ExitStack() as originals:
-            await self.take([originals.enter_context(one) for one in await listening_sockets(host, port)])
+            await self.take(
+                [originals.enter_context(listening_socket) for listening_socket in await listening_sockets(host, port)]
+            )
         taken: int = self._sockets[0].getsockname()[1]
         return taken
 
@@ -141,13 +143,13 @@ async def readable(*sockets: socket.socket) -> None:
     """Wait until one of the sockets has data or a pending connection."""
     loop = asyncio.get_running_loop()
     event = asyncio.Event()
-    for each in sockets:
-        loop.add_reader(each.fileno(), event.set)
+    for listening_socket in sockets:
+        loop.add_reader(listening_socket.fileno(), event.set)
     try:
         await event.wait()
     finally:
-        for each in sockets:
-            loop.remove_reader(each.fileno())
+        for listening_socket in sockets:
+            loop.remove_reader(listening_socket.fileno())
 
 
 def _where(host: str, port: int) -> dict[str, Any]:

@@ -93,14 +93,14 @@ class DirectoryStore:
             if not isinstance(error, FileNotFoundError | NotADirectoryError) or not self._root.is_dir():
                 raise error
 
-        found = []
+        objects = []
         for parent, folders, names in os.walk(folder, onerror=fail):
             folders[:] = [name for name in folders if not name.startswith(".") and name != "lost+found"]
             above = "".join(f"{part}/" for part in Path(parent).relative_to(self._root).parts)
             for name in (name for name in names if not name.startswith(".") and above + name > after):
                 with suppress(FileNotFoundError):
-                    found.append(ObjectInfo(above + name, Path(parent, name).stat().st_size))
-        return tuple(sorted(found, key=lambda info: info.key))
+                    objects.append(ObjectInfo(above + name, Path(parent, name).stat().st_size))
+        return tuple(sorted(objects, key=lambda info: info.key))
 
     def _delete(self, path: Path) -> None:
         path.unlink()

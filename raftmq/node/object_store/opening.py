@@ -97,10 +97,10 @@ async def probe(store: ObjectStore, *, write: bool, must_delete: bool = True) ->
     data = secrets.token_bytes(32)
     await store.put(key, data)
     try:
-        found = await store.get(key)
+        read_back = await store.get(key)
     except ObjectMissing:
-        found = b""
+        read_back = b""
     with nullcontext() if must_delete else suppress(AccessDenied, StoreMisconfigured):
         await store.delete(key)
-    if found != data:
+    if read_back != data:
         raise StoreUnavailable(f"{store.url} did not return the object that it had just stored", key)

@@ -118,13 +118,13 @@ class S3Store:
     async def list(self, prefix: str = "", after: str = "") -> tuple[ObjectInfo, ...]:
         folder = check_key(prefix.removesuffix("/")) if prefix else None
         pages = self._store.list(folder, offset=after or None, chunk_size=1000)
-        found: list[ObjectInfo] = []
+        objects: list[ObjectInfo] = []
         while True:
             async with self._request(prefix, if_not_found=StoreMisconfigured):  # Each page has its own deadline.
                 page = await anext(aiter(pages), None)
             if page is None:
-                return tuple(sorted(found, key=lambda info: info.key))
-            found += [ObjectInfo(meta["path"], meta["size"]) for meta in page]
+                return tuple(sorted(objects, key=lambda info: info.key))
+            objects += [ObjectInfo(meta["path"], meta["size"]) for meta in page]
 
     async def copy(self, source: str, target: str) -> None:
         async with self._request(check_key(source)):
@@ -182,12 +182,12 @@ def _read_authorities(path: str) -> bytes:
 
 def _diagnose(error: Exception, if_not_found: type[ObjectStoreError]) -> tuple[type[ObjectStoreError], str]:
     """Classify an error of obstore. It reports most responses as GenericError, with the status only in the text."""
-    status = int(found[1]) if (found := _STATUS.search(str(error))) else 0
-    code = found[1] if (found := _CODE.search(str(error))) else ""
+    status = int(match[1]) if (match := _STATUS.search(str(error))) else 0
+    code = match[1] if (match := _CODE.search(str(error))) else ""
     if code in _EXPLANATIONS:
         return StoreMisconfigured, f"{_EXPLANATIONS[code]} ({code})"
-    if found := _BAD_CERTIFICATE.search(str(error)):
-        problem = f"the store's certificate is not trusted ({found[1]})"
+    if match := _BAD_CERTIFICATE.search(str(error)):
+        problem = f"the store's certificate is not trusted ({match[1]})"
         return (
             StoreMisconfigured,
             f"{problem}: check the endpoint and the clock, or name its authority in AWS_CA_BUNDLE",

@@ -280,9 +280,11 @@ class LocalPartitions(PartitionReader):
             await self._replicas.barrier(group_id, deadline - now)
             machine = self._led(group_id).machine
             assert isinstance(machine, PartitionMachine), "only partitions of users have records of transactions"
-            known = machine.producers.get(end.producer_id, machine.log_tick)
+            producer = machine.producers.get(end.producer_id, machine.log_tick)
             demoted = machine.mirror.is_demoted
-            if not needs_marker(known, end.epoch, is_new_epoch=end.is_new_epoch, number=end.number, is_demoted=demoted):
+            if not needs_marker(
+                producer, end.epoch, is_new_epoch=end.is_new_epoch, number=end.number, is_demoted=demoted
+            ):
                 return
             await asyncio.sleep(ROOM_LOOK_MS / 1000)
         raise DeadlineExceeded("the end of the transaction was not committed in time")

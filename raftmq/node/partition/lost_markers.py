@@ -34,12 +34,12 @@ def _split(row: BatchRow, by_marker: Sequence[Aborted]) -> Iterator[BatchRow]:
         return [BatchRow.of(placeholder(row.index, row.term, offsets, 0, row.wall_ms))] if offsets else []
 
     position: int = row.base_offset
-    for one in by_marker:
-        if position <= one.marker < row.next_offset:
-            yield from gap(range(position, one.marker))
-            marker = transaction_end(one.producer_id, 0, 0, row.wall_ms, commit=False)
+    for transaction in by_marker:
+        if position <= transaction.marker < row.next_offset:
+            yield from gap(range(position, transaction.marker))
+            marker = transaction_end(transaction.producer_id, 0, 0, row.wall_ms, commit=False)
             yield replace(
-                row, base_offset=one.marker, count=1, header=marker.header_bytes, payload=marker.payload, span=0
+                row, base_offset=transaction.marker, count=1, header=marker.header_bytes, payload=marker.payload, span=0
             )
-            position = one.marker + 1
+            position = transaction.marker + 1
     yield from gap(range(position, row.next_offset))

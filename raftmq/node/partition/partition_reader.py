@@ -145,9 +145,9 @@ class PartitionReader:
         """
         deadline = Tick(self._clock.tick() + max_wait_ms)
         await self._replicas.until_serving(group_id, Tick(max(deadline, self._clock.tick() + 1000)))
-        with Reservation(self.budget, Purpose.READS) as own:
+        with Reservation(self.budget, Purpose.READS) as reservation:
             fetched = await self._gather(
-                self._led, group_id, offset, max_bytes, min_bytes, deadline, sight, memory or own
+                self._led, group_id, offset, max_bytes, min_bytes, deadline, sight, memory or reservation
             )
         if is_traffic:
             self.traffic.read(group_id, fetched.batches)
@@ -179,9 +179,9 @@ class PartitionReader:
                 f"this replica is behind: its high watermark is {replica.machine.next_offset}, but "
                 f"the read needs {least}"
             )
-        with Reservation(self.budget, Purpose.READS) as own:
+        with Reservation(self.budget, Purpose.READS) as reservation:
             fetched = await self._gather(
-                self._followed, group_id, offset, max_bytes, min_bytes, deadline, sight, memory or own
+                self._followed, group_id, offset, max_bytes, min_bytes, deadline, sight, memory or reservation
             )
         self.traffic.read(group_id, fetched.batches)
         return fetched
@@ -207,9 +207,9 @@ class PartitionReader:
         if not held:
             return None
         rows = [BatchRow.of(entry) for entry in held]
-        found = _Part.of(rows, offset, machine.transactions.began, machine.transactions.aborted)
-        aborted = found.aborted()
-        return Fetched(with_abort_markers(rows, aborted), self._bounds(replica), found.next_offset, aborted)
+        part = _Part.of(rows, offset, machine.transactions.began, machine.transactions.aborted)
+        aborted = part.aborted()
+        return Fetched(with_abort_markers(rows, aborted), self._bounds(replica), part.next_offset, aborted)
 
     def watch(self, group_id: GroupId, offset: Offset, sight: Visibility, done: Callable[[bool], None]) -> int:
         """Call ``done`` with True when the record at `offset` becomes visible, or with False when this node stops
@@ -266,30 +266,30 @@ class PartitionReader:
                 await memory.acquire(max(max_bytes, memory.size))
                 group = hold(group_id)
             await self._readable(group, offset)
-            found = await self._read(group, offset, max_bytes, hold, sight)  # one batch at least, whatever its size
-            size += sum(len(batch.payload) for batch in found.batches)
+            part = await self._read(group, offset, max_bytes, hold, sight)  # one batch at least, whatever its size
+            size += sum(len(batch.payload) for batch in part.batches)
             if not memory.try_resize(size):  # that batch is larger than what was reserved
                 if batches:
                     break
-                del found
+                del part
                 await memory.acquire(size)
                 size = 0
                 continue
             if must_pause():
                 await pause()
             group = hold(group_id)
-            if batches and found.batches and found.batches[0].base_offset < offset:
+            if batches and part.batches and part.batches[0].base_offset < offset:
                 break  # its first part was returned compacted, and the reader expects the rest as a whole batch
-            more = found.committed() if sight is Visibility.COMMITTED else found.batches
+            more = part.committed() if sight is Visibility.COMMITTED else part.batches
             max_bytes -= sum(len(batch.header) + len(batch.payload) for batch in more)
             if batches and max_bytes < 0:
                 break
             batches += more
             size = size if batches else 0
-            aborted.update(dict.fromkeys(() if sight is Visibility.COMMITTED else found.aborted()))
+            aborted.update(dict.fromkeys(() if sight is Visibility.COMMITTED else part.aborted()))
             min_bytes -= sum(len(batch.payload) for batch in more)
-            is_all = found.next_offset in (offset, _end(group, sight))
-            offset = found.next_offset
+            is_all = part.next_offset in (offset, _end(group, sight))
+            offset = part.next_offset
             if not is_all and not batches:
                 continue
             remaining = deadline - self._clock.tick()
@@ -330,9 +330,9 @@ class PartitionReader:
     ) -> _Part:
         end = _end(replica, sight)
         # Take this before reading the log: aborted transactions that move into the segment meanwhile are forgotten.
-        known = replica.machine.transactions if isinstance(replica.machine, PartitionMachine) else Transactions()
-        began = known.began
-        aborted = known.aborted
+        transactions = replica.machine.transactions if isinstance(replica.machine, PartitionMachine) else Transactions()
+        began = transactions.began
+        aborted = transactions.aborted
         if offset >= end:
             return _Part([], offset, began, aborted)
         if offset >= replica.compaction_state.readable_before:
@@ -357,10 +357,10 @@ class PartitionReader:
                     read_records, generation=generation, offset=offset, end=end, max_bytes=max_bytes,
                     term=replica.row.anchor.term, exact_times=compaction is None or compaction.has_moved_keys,
                 )  # fmt: skip
-                found = await self._from_disk(
+                segment_read = await self._from_disk(
                     partial(self.reader.read, work, generation, f"the records at offset {offset}")
                 )
-                return _Part(found.batches, found.next_offset, began, aborted)
+                return _Part(segment_read.batches, segment_read.next_offset, began, aborted)
             except DataLoss as loss:
                 if replica.generation != generation:
                     raise NotReady("this replica was replaced by a snapshot during the read") from None
@@ -392,9 +392,11 @@ class PartitionReader:
     def evicted_at(self, group_id: GroupId, offset: Offset) -> int | None:
         """Estimate the append time of a record that is only in the object store, without reading it. Return None for
         any other record."""
-        for one in _evicted(self._led(group_id), offset)[:1]:
-            span_ms = one.last_wall_ms - one.first_wall_ms
-            return one.first_wall_ms + span_ms * (offset - one.first_offset) // (one.next_offset - one.first_offset)
+        for segment in _evicted(self._led(group_id), offset)[:1]:
+            span_ms = segment.last_wall_ms - segment.first_wall_ms
+            return segment.first_wall_ms + span_ms * (offset - segment.first_offset) // (
+                segment.next_offset - segment.first_offset
+            )
         return None
 
     def remote_log(self) -> RemoteLog:
@@ -447,20 +449,20 @@ class PartitionReader:
         """
         group = self._led(group_id)
         oldest = group.tail.first_offset
-        found = group.tail.offset_at(wall_ms)
-        if found is None:
+        offset = group.tail.offset_at(wall_ms)
+        if offset is None:
             # Entries that are not in the cache are on disk. Those in neither have not been appended.
             work = partial(first_since, generation=group.generation, wall_ms=wall_ms)
-            found = await self.reader.read(work, group.generation, "the time index")
-            found = oldest if found is None else found
+            offset = await self.reader.read(work, group.generation, "the time index")
+            offset = oldest if offset is None else offset
         start = group.machine.log_start_offset
         if group.manifest is not None and start < group.evicted_below and wall_ms <= group.row.anchor.wall_ms:
             segment = group.manifest.first_since(wall_ms)
-            found = start
+            offset = start
             if segment is not None and segment.next_offset > start:
-                found = await self.remote_log().offset_at(group_id, segment, wall_ms)
+                offset = await self.remote_log().offset_at(group_id, segment, wall_ms)
         bounds = self._bounds(self._led(group_id))
-        wanted = bounds.high_watermark if found is None else found
+        wanted = bounds.high_watermark if offset is None else offset
         return max(bounds.log_start_offset, min(wanted, bounds.high_watermark))
 
     async def offset_at_source_time(self, group_id: GroupId, wall_ms: int) -> Offset:
@@ -481,7 +483,9 @@ class PartitionReader:
     async def _source_times(self, group_id: GroupId, offset: Offset) -> list[tuple[int, int]]:
         """Return the offsets and original append times of the next records from `offset` on, out of one batch."""
         while (fetched := await self.fetch(group_id, offset, 1, 1, 0, is_traffic=False)).batches:
-            if times := [one for one in _append_times(fetched.batches[0]) if one[0] >= offset]:
+            if times := [
+                offset_and_time for offset_and_time in _append_times(fetched.batches[0]) if offset_and_time[0] >= offset
+            ]:
                 return times
             offset = fetched.batches[0].next_offset
         return []
@@ -495,10 +499,12 @@ def _evicted(replica: Replica, offset: Offset) -> list[RemoteSegment]:
     """If the record at `offset` has left this replica's disk, return its segment, and the next if that has left too."""
     if offset >= replica.row.anchor.offset or replica.manifest is None:
         return []
-    found = [
-        one for one in islice(replica.manifest.after_offset(offset), 2) if one.first_index < replica.row.raft_start
+    segments = [
+        segment
+        for segment in islice(replica.manifest.after_offset(offset), 2)
+        if segment.first_index < replica.row.raft_start
     ]
-    return found if found and found[0].first_offset <= offset else []
+    return segments if segments and segments[0].first_offset <= offset else []
 
 
 _span_of = attrgetter("span")
@@ -528,9 +534,11 @@ class _Part:
     """The partition's aborted transactions. See ``Transactions.aborted``."""
 
     @classmethod
-    def of(cls, batches: list[BatchRow], offset: Offset, began: Offset | None, known: AbortedHistory) -> _Part:
+    def of(
+        cls, batches: list[BatchRow], offset: Offset, began: Offset | None, aborted_history: AbortedHistory
+    ) -> _Part:
         """Build the result of a read that started at `offset`."""
-        return cls(batches, batches[-1].next_offset if batches else offset, began, known)
+        return cls(batches, batches[-1].next_offset if batches else offset, began, aborted_history)
 
     def aborted(self) -> Sequence[Aborted]:
         """Return the aborted transactions that may have records in these batches."""

@@ -39,8 +39,8 @@ def repeat_answers(state: QueueGroup, request: SettleRequest, statuses: list[Sta
         if status is not Status.DUPLICATE:
             continue
         if request.processed_keys:
-            known = state.processed.get(request.processed_keys[position])
-            if known is not None and known.offset != token.offset:
+            processed = state.processed.get(request.processed_keys[position])
+            if processed is not None and processed.offset != token.offset:
                 statuses[position] = Status.ALREADY_PROCESSED
         elif may_end:
             parked = state.parked.get(token.offset)

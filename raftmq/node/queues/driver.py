@@ -308,11 +308,15 @@ class QueueDriver:
     def _propose(self, entry: list[Submitted]) -> None:
         stamp = self.stamp()
         applied = self.leader.outputs.applied
-        entry = [one for one in entry if not isinstance(one.op, Reserve) or self._joins(one.op, one, stamp.log_tick)]
+        entry = [
+            proposal
+            for proposal in entry
+            if not isinstance(proposal.op, Reserve) or self._joins(proposal.op, proposal, stamp.log_tick)
+        ]
         if not entry:
             applied(entry, ())
             return
-        ops = tuple([one.op for one in entry if one.op is not None])
+        ops = tuple([proposal.op for proposal in entry if proposal.op is not None])
         try:
             index = propose_command(self._replica, _draft(ops, stamp, self.id), partial(applied, entry))
         except RaftmqError as error:
@@ -411,12 +415,12 @@ class QueueDriver:
         return Ages(oldest.wall_ms, max(Offset(first + 1), await self.held.first_since(first, in_log, until_ms + 1)))
 
     async def _read(self, offset: Offset, max_bytes: int) -> list[BatchRow]:
-        found = await self.partitions.fetch(self.id, offset, max_bytes, 1, 0, Visibility.DECIDED)
-        rows = found.batches
-        if found.aborted:
-            is_seen = BatchFilter(found.aborted).is_seen
+        fetched = await self.partitions.fetch(self.id, offset, max_bytes, 1, 0, Visibility.DECIDED)
+        rows = fetched.batches
+        if fetched.aborted:
+            is_seen = BatchFilter(fetched.aborted).is_seen
             rows = [batch if is_seen(batch) else without_messages(batch) for batch in rows]
-        first, wall_ms = (rows[0].base_offset, rows[0].wall_ms) if rows else (found.next_offset, self.machine.wall_ms)
+        first, wall_ms = (rows[0].base_offset, rows[0].wall_ms) if rows else (fetched.next_offset, self.machine.wall_ms)
         return [compacted_away(offset, first, wall_ms), *rows] if offset < first else rows
 
 

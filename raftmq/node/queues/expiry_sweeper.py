@@ -247,22 +247,24 @@ class Sweeper:
         if not self._group.record.settings.drops_exactly:  # a fast path for most groups
             return True
         most = swept_max(state, Cause.OVERFLOWED) - self._lookahead.arriving
-        known = state.ready + len(state.waiting)
-        if self._limits_values and known > most:
+        message_count = state.ready + len(state.waiting)
+        if self._limits_values and message_count > most:
             op = self._values_op(state, state.frontier)
             return most >= 0 and len(excess(state, op.below, op.keep, op.keep_bytes, most + 1)) <= most
         kept = self._kept(state)
-        return kept is None or known - kept <= most
+        return kept is None or message_count - kept <= most
 
     def _values_op(self, state: QueueGroup, horizon: int) -> Sweep:
         """Return the queue operation that drops records to keep the total size of the queue group's message values
         within its limit. Records that the queue group has no room to track yet are assumed to be of average size.
         """
         settings, (arriving, unseen) = self._group.record.settings, self._beyond_frontier(state, horizon)
-        known = state.ready + len(state.waiting) + arriving
+        message_count = state.ready + len(state.waiting) + arriving
         keep = max(0, settings.max_depth_records - unseen) if settings.max_depth_records else NUMBER_MAX
         keep_bytes = (
-            max(1, settings.max_value_bytes * known // (known + unseen)) if unseen else settings.max_value_bytes
+            max(1, settings.max_value_bytes * message_count // (message_count + unseen))
+            if unseen
+            else settings.max_value_bytes
         )
         return Sweep(self._group.queue, Cause.OVERFLOWED, Offset(horizon), keep, keep_bytes)
 

@@ -229,9 +229,9 @@ class GroupCalls:
         deadlines: list[int] = []
         for answer, positions in zip(answers, leases.values(), strict=True):
             if isinstance(answer, Extended | Retimed):
-                found = answer.statuses if isinstance(answer, Retimed) else [Status.OK] * len(positions)
-                deadlines += [answer.deadline] if Status.OK in found else []
-                for position, status in zip(positions, found, strict=True):
+                lease_statuses = answer.statuses if isinstance(answer, Retimed) else [Status.OK] * len(positions)
+                deadlines += [answer.deadline] if Status.OK in lease_statuses else []
+                for position, status in zip(positions, lease_statuses, strict=True):
                     statuses[position] = status
         return statuses, max(0, min(deadlines) - self.driver.stamp().log_tick) if deadlines else None
 
@@ -253,12 +253,12 @@ class GroupCalls:
             return await driver.partitions.append(
                 driver.id, append, acks.timeout_ms, lambda propose: driver.append_when_idle(propose, deadline)
             )
-        except AlreadyProcessed as known:
-            found = [position for position, key in enumerate(keys) if key in known.keys]
+        except AlreadyProcessed as error:
+            processed_positions = [position for position, key in enumerate(keys) if key in error.keys]
         processed = driver.machine.queues.groups[self.queue].processed
         others = [
             position
-            for position in found
+            for position in processed_positions
             if (entry := processed.get(keys[position])) is None or entry.offset != acks.tokens[position].offset
         ]
         if others:
@@ -269,7 +269,7 @@ class GroupCalls:
             if Status.LEASE_EXPIRED in statuses:
                 detail = "the lease has expired for a message whose key was already processed"
                 raise LeaseExpired(detail, outcome=Outcome.UNKNOWN)  # other messages were acknowledged
-        return found
+        return processed_positions
 
     # -- enqueue -----------------------------------------------------------------------------------------------------
 
@@ -324,8 +324,8 @@ class GroupCalls:
         state = self.state
         if state is None:
             return []
-        found = ((position, state.processed.get(key)) for position, key in enumerate(keys))
-        return [(position, known) for position, known in found if known is not None]
+        lookups = ((position, state.processed.get(key)) for position, key in enumerate(keys))
+        return [(position, processed) for position, processed in lookups if processed is not None]
 
     def depth(self) -> GroupDepth:
         """Return the number of records in each delivery state, such as ready or leased, as of the last applied log

@@ -413,9 +413,9 @@ class GroupLeader:
         """Notify the dead-letter routing that this queue group has messages for its dead-letter topic. This happens
         once whenever more messages are dead-lettered or the settings change.
         """
-        told = state.counters[QueueCounter.PARKED], self.record.version
-        if told != self._told:
-            self._told = told
+        report = state.counters[QueueCounter.PARKED], self.record.version
+        if report != self._told:
+            self._told = report
             if state.parked.offsets and self.record.settings.has_dead_letters:
                 self.partition.parked(self.queue)
 

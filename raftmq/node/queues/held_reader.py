@@ -43,11 +43,11 @@ class HeldReader:
                 return record
             try:
                 # The offset may be damaged, or one that follows it.
-                self._ahead = found = await self._read([offset] if is_last else self._following(offset))
+                self._ahead = records = await self._read([offset] if is_last else self._following(offset))
             except DataLoss:
                 continue
-            if offset in found:
-                return found[offset]
+            if offset in records:
+                return records[offset]
         if offset not in self._held:
             return None
         replica = self._replica
@@ -61,7 +61,7 @@ class HeldReader:
         """Return the first offset in [`first`, `end`) whose record is held and was appended at or after `wall_ms`, or
         else `end`. Times never fall with the offset, so a binary search finds it.
         """
-        found = end
+        first_offset = end
         low = first
         high = int(end)
         while low < high:
@@ -72,11 +72,11 @@ class HeldReader:
             elif (record := await self.get(Offset(offset))) is None:
                 continue  # it was freed meanwhile
             elif held_wall_ms(record) >= wall_ms:
-                found = Offset(offset)
+                first_offset = Offset(offset)
                 high = middle
             else:
                 low = offset + 1
-        return found
+        return first_offset
 
     def _following(self, first: int) -> list[int]:
         held = self._held.offsets

@@ -42,8 +42,8 @@ def worker_of(node: NodeId, suffix: str) -> str:
 @lru_cache(maxsize=4096)
 def node_of(worker: str) -> NodeId | None:
     """Return the node whose AMQP consumers `worker` stands for, or None for any other worker."""
-    found = _WORKER.match(worker)
-    return None if found is None else NodeId(int(found[1]))
+    match = _WORKER.match(worker)
+    return None if match is None else NodeId(int(match[1]))
 
 
 def is_excused(heartbeats: NodeHeartbeats, me: NodeId, now: Tick, holder: NodeId) -> bool:

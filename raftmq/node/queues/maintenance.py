@@ -244,8 +244,8 @@ class QueueMaintenance:
         end = driver.next_offset
         queue = QueueId(record.id)
         try:
-            while found := rooms(driver.machine.queues, [record], drops=True):
-                room = found[0]
+            while depths := rooms(driver.machine.queues, [record], drops=True):
+                room = depths[0]
                 op = _drop_op(room, extents, end, driver.stamp().wall_ms)
                 below: int
                 if op is not None:

@@ -152,10 +152,10 @@ async def peek(group: GroupCalls, request: PeekRequest) -> tuple[list[Peeked], O
         await group.enqueue_through(Offset(min(end, state.frontier + ENQUEUE_MAX) - 1), ENQUEUE_TIMEOUT_MS)
         state = group.state or state  # a seek replaces it
         offsets = offsets_in(state, request.state, request.offset, most + 1)
-    found = await _with_records(group, describe(state, request.state, offsets[:most], driver.stamp()))
-    if len(found) < len(offsets):
-        return found, Offset(offsets[len(found)])
-    return found, Offset(max(request.offset, state.frontier)) if may_have_unknown and state.frontier < end else None
+    messages = await _with_records(group, describe(state, request.state, offsets[:most], driver.stamp()))
+    if len(messages) < len(offsets):
+        return messages, Offset(offsets[len(messages)])
+    return messages, Offset(max(request.offset, state.frontier)) if may_have_unknown and state.frontier < end else None
 
 
 def routed(group: GroupCalls, most: int) -> list[Peeked]:
@@ -198,10 +198,10 @@ def offsets_in(group: QueueGroup, state: RecordState, first: int, most: int) -> 
     """Return the offsets of up to `most` records in the delivery state `state`, ascending from `first`. Records that
     are blocked behind an earlier one with the same key count as ready.
     """
-    found = group.offsets_in(state, first)
+    offsets = group.offsets_in(state, first)
     if state is RecordState.READY:
-        found = merge(found, group.offsets_in(RecordState.WAITING, first))
-    return list(islice(found, most))
+        offsets = merge(offsets, group.offsets_in(RecordState.WAITING, first))
+    return list(islice(offsets, most))
 
 
 def describe(group: QueueGroup, state: RecordState, offsets: Sequence[int], now: tuple[int, int]) -> list[Peeked]:
@@ -271,10 +271,10 @@ async def _choose(group: GroupCalls, wanted: ParkedFilter, most: int) -> tuple[l
     """
     chosen: list[int] = []
     matched = looping = 0
-    async for state, found in _parked(group, wanted):
-        matched += len(found)
+    async for state, offsets in _parked(group, wanted):
+        matched += len(offsets)
         limit = state.settings.redrives_max
-        for offset in found:
+        for offset in offsets:
             if limit and state.records.redrives[offset] >= limit:
                 looping += 1
             elif len(chosen) < most:

@@ -218,19 +218,19 @@ class Records:
             self._was_compacted_before = before
             for base in self._bases[: bisect_left(self._bases, before)]:  # they may have values that are erased now
                 self._evict(base)
-        found = self.known(offset, or_compacted=True)
-        if found is not None and not found.is_compacted:
-            return found
+        batch = self.known(offset, or_compacted=True)
+        if batch is not None and not batch.is_compacted:
+            return batch
         if (held := await self._held(offset)) is None:
             # During the read, the record may be held and then removed from the log.
             try:
-                found = found or await self._stored(offset)
+                batch = batch or await self._stored(offset)
             except OffsetOutOfRange:
                 if (held := await self._held(offset)) is None:
                     raise
             else:
-                if found is None or not found.is_compacted or (held := await self._held(offset)) is None:
-                    return found
+                if batch is None or not batch.is_compacted or (held := await self._held(offset)) is None:
+                    return batch
         return unpack_held(offset, held)
 
     async def _stored(self, offset: Offset) -> DecodedBatch | None:
@@ -278,7 +278,7 @@ class Records:
         """
         if is_remote:
             self._cache.downloaded_at = asyncio.get_running_loop().time()
-        found: list[DecodedBatch] = []
+        batches: list[DecodedBatch] = []
         offset, size = first, 0
         while offset < end and size <= self._cache.share_bytes:
             if must_pause():
@@ -286,25 +286,25 @@ class Records:
             batch = await self.at(offset)
             if batch is None:
                 break
-            found.append(batch)
+            batches.append(batch)
             offset, size = batch.next_offset, size + batch.memory
-        if not found:
+        if not batches:
             raise NotReady(
                 "the record is not visible to consumers yet: it is uncommitted or follows an open transaction"
             )
-        return found
+        return batches
 
     def decode(self, rows: Iterable[BatchRow]) -> list[DecodedBatch]:
         """Decode and cache the first of `rows`, as many as can be decoded without a pause. That may be none."""
-        found: list[DecodedBatch] = []
+        batches: list[DecodedBatch] = []
         size = 0
         for row in rows:
             header = types_pb2.BatchHeader.FromString(row.header)
             if size + _least_memory(header) > DECODE_BYTES:
                 break
-            found.append(self._keep(row, header))
-            size += found[-1].memory
-        return found
+            batches.append(self._keep(row, header))
+            size += batches[-1].memory
+        return batches
 
     def known(self, offset: Offset, *, or_compacted: bool = False) -> DecodedBatch | None:
         """Return the batch that contains `offset`, if it is in memory."""
@@ -341,10 +341,10 @@ class Records:
 
     def _keep(self, row: BatchRow, header: types_pb2.BatchHeader) -> DecodedBatch:
         """Decode a batch, if it is not in memory yet."""
-        known = self._batches.get(row.base_offset)
-        if known is not None:
-            if not known.is_compacted and row.index:
-                return known
+        cached_batch = self._batches.get(row.base_offset)
+        if cached_batch is not None:
+            if not cached_batch.is_compacted and row.index:
+                return cached_batch
             self._evict(row.base_offset)  # compaction cuts the log into other batches
         decoded = _decoded(row, header) if row.index else replace(_decoded(row, header), is_compacted=True)
         self._batches[row.base_offset] = decoded

@@ -88,27 +88,27 @@ def dead_letter_at(state: QueueGroup, offset: int) -> CopiedDeadLetter | None:
 def read_range(state: QueueGroup, first: int) -> mirrored_queues_pb2.QueueRange:
     page = first >> SHIFT
     size = 0
-    found = mirrored_queues_pb2.QueueRange(
+    queue_range = mirrored_queues_pb2.QueueRange(
         first_offset=first,
         next_offset=(page + 1) << SHIFT,
         finished_from=_finished_from(state, first),
         unread_offset=state.frontier,
     )
-    for offset in members(page, state.parked.offsets.page(page) & page_mask(page, first, found.next_offset)):
-        if len(found.dead_letters) == COPIED_DEAD_LETTERS_MAX or size >= TEXT_MAX:
-            found.next_offset = offset
+    for offset in members(page, state.parked.offsets.page(page) & page_mask(page, first, queue_range.next_offset)):
+        if len(queue_range.dead_letters) == COPIED_DEAD_LETTERS_MAX or size >= TEXT_MAX:
+            queue_range.next_offset = offset
             break
         letter = dead_letter_at(state, offset)
         assert letter is not None
-        found.dead_letters.add(**to_fields(letter))
+        queue_range.dead_letters.add(**to_fields(letter))
         size += len(letter.reason) + len(letter.error)
-    mask = page_mask(page, first, found.next_offset)
+    mask = page_mask(page, first, queue_range.next_offset)
     redrives = state.records.redrives
-    found.unfinished = to_bytes(unfinished_in(state, page) & mask)
+    queue_range.unfinished = to_bytes(unfinished_in(state, page) & mask)
     if redrives.pages:
         redriven = (offset for offset in members(page, state.open.page(page) & mask) if redrives[offset])
-        found.redriven = to_bytes(sum(1 << offset % WIDTH for offset in redriven))
-    return found
+        queue_range.redriven = to_bytes(sum(1 << offset % WIDTH for offset in redriven))
+    return queue_range
 
 
 def _finished_from(state: QueueGroup, first: int) -> int:

@@ -111,7 +111,7 @@ class Importer:
             await self._enqueue_below((page << SHIFT) + settled.bit_length())
         reopened, gaps = await self._read(page, source.unfinished & ~unfinished_in(self.state, page))
         state = self.state
-        present = state.open.page(page) | sum(1 << one.offset % WIDTH for one in reopened)
+        present = state.open.page(page) | sum(1 << reopening.offset % WIDTH for reopening in reopened)
         letters = [
             letter
             for offset, letter in source.dead_letters.items()
@@ -148,7 +148,7 @@ class Importer:
         """Read the records of the bitmap `closed` that are still in the log. Also return the bitmap of the offsets
         among them that have no record.
         """
-        found: list[Reopened] = []
+        reopened: list[Reopened] = []
         gaps = 0
         after = (page + 1) << SHIFT
         closed &= page_mask(page, max(self.state.start, self._group.driver.machine.whole_from), after)
@@ -161,14 +161,14 @@ class Importer:
                 raise NotReady("the log was trimmed while the queue group was being copied: try again") from None
             op = self._group.leader.lookahead.op_of(first, batches)
             hidden = set(op.hidden)
-            options = {one.offset: one for one in op.options}
+            options = {option.offset: option for option in op.options}
             for offset in members(page, closed & page_mask(page, first, op.next)):
                 if op.is_gap or offset in hidden:
                     gaps |= 1 << offset % WIDTH
                 else:
-                    found.append(_reopened(op, options.get(Offset(offset)) or DeliveryOptions(Offset(offset))))
+                    reopened.append(_reopened(op, options.get(Offset(offset)) or DeliveryOptions(Offset(offset))))
             closed &= page_mask(page, op.next, after)
-        return found, gaps
+        return reopened, gaps
 
 
 def _reopened(op: Enqueue, options: DeliveryOptions) -> Reopened:
@@ -188,5 +188,5 @@ def _remainder(state: QueueGroup, source: SourceRange, gaps: int) -> Remainder:
     return Remainder(
         unread + (source.finished & unfinished).bit_count(),
         (source.unfinished & ~unfinished & ~irrelevant).bit_count(),
-        surplus.bit_count() + sum(dead_letter_at(state, at) != one for at, one in source.dead_letters.items()),
+        surplus.bit_count() + sum(dead_letter_at(state, at) != letter for at, letter in source.dead_letters.items()),
     )

@@ -378,10 +378,10 @@ class Driver:
         began = stats.busy_since = time.monotonic()
         ops: list[WriteOp] = []
         must_sync = False
-        for each in rounds:
-            stats.queue.add(began - each.queued_at)
-            ops += each.ops
-            must_sync |= each.must_sync
+        for io_round in rounds:
+            stats.queue.add(began - io_round.queued_at)
+            ops += io_round.ops
+            must_sync |= io_round.must_sync
         stats.rounds += len(rounds)
         if ops:
             self._write(ops)

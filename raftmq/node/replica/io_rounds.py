@@ -89,7 +89,7 @@ class LinkFlowControl:
         self._turns = {}
         if not self._waiting:
             return []
-        found: list[GroupId] = []
+        groups: list[GroupId] = []
         for node, channel, urgent in self._free():
             if self._turns.setdefault((node, channel), urgent) is urgent:
                 waiting = self._waiting.pop((node, channel, urgent))
@@ -98,8 +98,8 @@ class LinkFlowControl:
                     del waiting[group]
                 if waiting:
                     self._waiting[node, channel, urgent] = waiting  # behind the link's other list
-                found += first
-        return found
+                groups += first
+        return groups
 
 
 @frozen

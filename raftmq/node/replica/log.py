@@ -325,7 +325,7 @@ class EntryCache:
         if not self._entries or self._entries[0].base_offset > offset:
             return None
         position = bisect_right(self._entries, offset, key=lambda entry: entry.next_offset)
-        found: list[LogEntry] = []
+        entries: list[LogEntry] = []
         taken = 0
         for entry in map(self._entries.__getitem__, range(position, len(self._entries))):
             if entry.base_offset >= end:
@@ -333,10 +333,10 @@ class EntryCache:
             if entry.kind is not EntryKind.DATA:
                 continue
             taken += len(entry.payload) + len(entry.inline)
-            if taken > max_bytes and found:
+            if taken > max_bytes and entries:
                 break
-            found.append(entry)
-        return found
+            entries.append(entry)
+        return entries
 
 
 class CacheOwner(Protocol):
@@ -503,9 +503,11 @@ class Extents:
     def size_from(self, index: LogIndex) -> int:
         """Estimate the size of the entries from `index` on."""
         return sum(
-            one.size * (one.last_index + 1 - max(index, one.first_index)) // (one.last_index + 1 - one.first_index)
-            for one in self._extents
-            if one.last_index >= index
+            extent.size
+            * (extent.last_index + 1 - max(index, extent.first_index))
+            // (extent.last_index + 1 - extent.first_index)
+            for extent in self._extents
+            if extent.last_index >= index
         )
 
     def prepend(self, manifest: Manifest, raft_start: LogIndex, log_start: Offset) -> bool:
@@ -517,14 +519,14 @@ class Extents:
             return False
         self._extents[:0] = [
             Extent(
-                one.first_index, one.last_index, one.first_offset, one.next_offset, one.size, one.record_bytes,
-                one.first_wall_ms, one.last_wall_ms,
+                part.first_index, part.last_index, part.first_offset, part.next_offset, part.size, part.record_bytes,
+                part.first_wall_ms, part.last_wall_ms,
             )
-            for one in older
+            for part in older
         ]  # fmt: skip
         self.size += sum(map(_size_of, older))
         self.record_bytes += sum(map(_record_bytes_of, older))
-        self.hidden.prepend([hidden for one in older for hidden in one.hidden])
+        self.hidden.prepend([hidden for extent in older for hidden in extent.hidden])
         self._join()
         return True
 

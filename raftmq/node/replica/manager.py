@@ -273,8 +273,8 @@ class ReplicaManager:
         self._leading.end(group)
         group.halt("the replica was removed from this node")
         self.elections.forget(group_id)
-        for known in (self._dirty, self._watched, self._written_to):
-            known.discard(group_id)
+        for groups in (self._dirty, self._watched, self._written_to):
+            groups.discard(group_id)
         self.flusher.forget(group_id)
         self.tails.forget(group_id)
         self._application.remove_replica(group_id)
@@ -613,8 +613,8 @@ class ReplicaManager:
         if channel is Channel.RAFT:
             self.adaptive_timeout.connected(node)
         self._forget(node, self._clock.tick(), is_new_process=False)
-        if channel is Channel.RAFT and (mine := self._leading.mine()) is not None:
-            self._transport.send(node, Channel.RAFT, mine)
+        if channel is Channel.RAFT and (notices := self._leading.mine()) is not None:
+            self._transport.send(node, Channel.RAFT, notices)
 
     def _forget(self, node: NodeId, now: Tick, is_new_process: bool) -> None:
         """Probe every replica on `node` again, because what was sent to it may not have arrived."""

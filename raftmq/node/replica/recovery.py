@@ -134,9 +134,9 @@ class ReplicaOpener:
         owner = self.owner
 
         def replica() -> Replica:
-            found = reference()
-            assert found is not None, "only its replica drives a Raft node"
-            return found
+            live_replica = reference()
+            assert live_replica is not None, "only its replica drives a Raft node"
+            return live_replica
 
         node = RaftNode(
             self.config, owner.me, restored, self.rng, self.now,
@@ -201,7 +201,7 @@ class ReplicaTombstones:
             message = storage_pb2.DepartedRow.FromString(row)
         except DecodeError as error:
             raise StorageError(f"the stored list of removed replicas cannot be read: {error}") from error
-        self._terms = {GroupId(each.group): Term(each.term) for each in message.replicas}
+        self._terms = {GroupId(reported.group): Term(reported.term) for reported in message.replicas}
 
     def term(self, group: GroupId) -> Term | None:
         """Return the last term of the Raft group's removed replica, or None if there was none."""

@@ -239,8 +239,8 @@ class Replica:
     @property
     def generations(self) -> list[Generation]:
         """The ids of all copies of this replica's data on this disk. A snapshot install or a rebuild adds a copy."""
-        known = {self.generation, self.row.generation, self.row.installing, self.row.damaged}
-        return sorted(generation for generation in known if generation is not None)
+        candidates = {self.generation, self.row.generation, self.row.installing, self.row.damaged}
+        return sorted(generation for generation in candidates if generation is not None)
 
     @property
     def is_internal(self) -> bool:
@@ -311,8 +311,8 @@ class Replica:
 
     def deadline(self) -> Tick | None:
         """Return when the next timer expires, in the Raft core or for a waiting producer."""
-        own = self.node.deadline() if self.status.is_running else None
-        return own if self.leadership is None else earlier(own, self.leadership.deadline())
+        node_deadline = self.node.deadline() if self.status.is_running else None
+        return node_deadline if self.leadership is None else earlier(node_deadline, self.leadership.deadline())
 
     def idle_while_alive(self, since: Tick) -> list[ReplicaId]:
         """Return the peer replicas on which this replica's timers depend: it needs no timer as long as they stay alive

@@ -102,15 +102,15 @@ class ReplicaScan:
             last = LogIndex(min(end, self.next_index + STEP_ENTRIES - 1))
             work = partial(_check_entries, self._generation, self.next_index, last, chain)
             try:
-                found = await self._read(work, is_stored)
+                result = await self._read(work, is_stored)
             except SegmentDamaged as damage:
                 self._has_met_damage = True
                 self._replicas.damage_found(replica, damage)
                 self.next_index = damage.next_index  # The repair verifies the whole file.
                 chain = None
                 continue
-            if found is not None:
-                step, chain = found
+            if result is not None:
+                step, chain = result
                 self.next_index = LogIndex(self.next_index + step.entries)
                 yield step
 
@@ -126,10 +126,10 @@ class ReplicaScan:
     async def _read_state(self) -> AsyncIterator[ScanStep]:
         position: tuple[StateKind, bytes] | None = min(StateKind), b""
         while position is not None and self._is_current():
-            found = await self._read(partial(_check_state, self._generation, *position), self._is_current)
-            if found is None:
+            result = await self._read(partial(_check_state, self._generation, *position), self._is_current)
+            if result is None:
                 return
-            step, position = found
+            step, position = result
             yield step
 
     async def _read(self, work: Callable[[Store], T], is_stored: Callable[[], bool]) -> T | None:
@@ -140,16 +140,16 @@ class ReplicaScan:
         has_failed = False
         while True:
             try:
-                found = await self._reader.read(partial(_or_error, work), self._generation, "records for verification")
+                result = await self._reader.read(partial(_or_error, work), self._generation, "records for verification")
             except Unavailable:
                 await asyncio.sleep(self._retry_s)
                 continue
-            if not isinstance(found, StorageError):
-                return found
+            if not isinstance(result, StorageError):
+                return result
             if not is_stored():
                 return None
             if has_failed:
-                raise found
+                raise result
             has_failed = True
 
     def _is_current(self) -> bool:

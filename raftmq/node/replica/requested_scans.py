@@ -78,7 +78,9 @@ class RequestedScans:
 
     def _forget_abandoned(self) -> None:
         oldest = asyncio.get_running_loop().time() - FORGET_AFTER_S
-        self._verifications = {key: known for key, known in self._verifications.items() if known.asked_at >= oldest}
+        self._verifications = {
+            key: verification for key, verification in self._verifications.items() if verification.asked_at >= oldest
+        }
 
     async def _handle(
         self, request: repair_pb2.VerifyReplicaRequest, _timeout_ms: int
@@ -117,11 +119,15 @@ class RequestedScans:
         """Return the verification that `request` asks about, or a new one if that is outdated."""
         now = asyncio.get_running_loop().time()
         key = request.operation, replica.id
-        known = self._verifications.get(key)
-        if known is None or known.generation != replica.generation or now - known.asked_at > FORGET_AFTER_S:
-            known = self._verifications[key] = _Verification(replica.generation, request.committed_index, now)
-        known.asked_at = now
-        return known
+        verification = self._verifications.get(key)
+        if (
+            verification is None
+            or verification.generation != replica.generation
+            or now - verification.asked_at > FORGET_AFTER_S
+        ):
+            verification = self._verifications[key] = _Verification(replica.generation, request.committed_index, now)
+        verification.asked_at = now
+        return verification
 
     def _describe(self, request: repair_pb2.VerifyReplicaRequest) -> repair_pb2.VerifyReplicaResponse:
         node = self._replicas.me.node

@@ -82,11 +82,16 @@ def row_after_ready(row: ReplicaRow, ready: Ready, commit: LogIndex) -> ReplicaR
     memberships += [(entry.index, entry.membership) for entry in ready.entries if entry.membership is not None]
     settled = [pair for pair in memberships if pair[0] <= commit]
     hard_state = ready.hard_state if ready.hard_state is not None else row.hard_state
-    known = tuple(settled[-1:] + memberships[len(settled) :])
+    kept_memberships = tuple(settled[-1:] + memberships[len(settled) :])
     damaged = row.damaged if ready.suspect else None
-    if (hard_state, known, ready.suspect, damaged) == (row.hard_state, row.memberships, row.suspect, row.damaged):
+    if (hard_state, kept_memberships, ready.suspect, damaged) == (
+        row.hard_state,
+        row.memberships,
+        row.suspect,
+        row.damaged,
+    ):
         return row
-    return replace(row, hard_state=hard_state, memberships=known, suspect=ready.suspect, damaged=damaged)
+    return replace(row, hard_state=hard_state, memberships=kept_memberships, suspect=ready.suspect, damaged=damaged)
 
 
 def trimmed_row(row: ReplicaRow, last: LogEntry, log_start: Offset) -> tuple[ReplicaRow, list[WriteOp]]:

@@ -112,7 +112,7 @@ class HiddenOffsets:
     def prepend(self, ranges: list[tuple[int, int, int, int]]) -> None:
         """Add ranges that precede all others, each as its first offset, end, hidden records and their size."""
         if ranges:
-            self._insert([_Run(*one) for one in ranges])
+            self._insert([_Run(*bounds) for bounds in ranges])
 
     def drop_below(self, offset: int) -> None:
         """Forget the ranges of undeliverable offsets that end at or before `offset`, where the log now begins."""

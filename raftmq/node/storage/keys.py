@@ -64,11 +64,11 @@ def pair_number(key: bytes, generation: Generation) -> int:
     the key is malformed or belongs to another copy of replica data than `generation`."""
     if len(key) != _PAIR.size:
         raise StorageError(f"a stored key must be {_PAIR.size} bytes long, but this one has {len(key)}: {key.hex()}")
-    found, number = _PAIR.unpack(key)
-    if found != generation:
+    key_generation, number = _PAIR.unpack(key)
+    if key_generation != generation:
         raise StorageError(
             f"the database returned another replica's data: a scan of generation {generation} returned a key of "
-            f"generation {found}"
+            f"generation {key_generation}"
         )
     return int(number)
 

@@ -73,10 +73,10 @@ class StoredLogs:
     def held_values(self, generation: Generation, keys: Sequence[bytes]) -> list[bytes | None]:
         return self._database.get_all(Family.HELD, [held_key(generation, key) for key in keys])
 
-    def _released(self, cursor: Cursor, found: Iterator[T]) -> Iterator[T]:
-        """Yield from `found`, and release `cursor` at the end."""
+    def _released(self, cursor: Cursor, items: Iterator[T]) -> Iterator[T]:
+        """Yield from `items`, and release `cursor` at the end."""
         try:
-            yield from found
+            yield from items
         finally:
             self._database.release(cursor)
 

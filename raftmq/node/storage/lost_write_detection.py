@@ -53,15 +53,15 @@ class Suspicion:
 
 
 def suspect(
-    rows: Sequence[ReplicaRow], mark: MarkerRecord | None, before: LostTail | None, known: Term = Term(0)
+    rows: Sequence[ReplicaRow], mark: MarkerRecord | None, before: LostTail | None, known_term: Term = Term(0)
 ) -> Suspicion:
     """Return the replicas' metadata flagged as possibly missing data (``suspect``), and the record that synced writes
     were lost.
 
     `mark` is None if the marker is missing, damaged or knows nothing of this loss. `before` is an earlier loss, and
-    `known` is a term that other nodes report this disk may have reached.
+    `known_term` is a term that other nodes report this disk may have reached.
     """
-    terms = [known, *(row.hard_state.term for row in rows)]
+    terms = [known_term, *(row.hard_state.term for row in rows)]
     groups = [row.group for row in rows]
     if before is not None:
         terms.append(before.term)

@@ -55,8 +55,8 @@ def storage_error(what: str, error: Exception) -> StorageError | StorageExhauste
 
 
 def _advice(error: BaseException) -> str | None:
-    said = str(error)
-    return next((advice for number, advice in _ADVICE.items() if os.strerror(number) in said), None)
+    message = str(error)
+    return next((advice for number, advice in _ADVICE.items() if os.strerror(number) in message), None)
 
 
 def check_room(path: Path, size: int) -> None:

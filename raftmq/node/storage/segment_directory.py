@@ -26,7 +26,9 @@ def check_segment_directory(path: Path, catalog: Catalog, rows: Iterable[Replica
     A database that has lost synced writes may list files that were removed on purpose.
     """
     listed: set[str] = set()
-    for generation in (each for row in rows for each in (row.generation, row.damaged) if each is not None):
+    for generation in (
+        generation for row in rows for generation in (row.generation, row.damaged) if generation is not None
+    ):
         with suppress(StorageError):
             listed.update(file_name(generation, segment.number) for segment in catalog.get(generation))
     if not listed:

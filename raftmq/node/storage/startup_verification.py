@@ -71,8 +71,8 @@ class _Found:
 def open_disk(directory: DataDirectory, node: NodeId, tuning: Tuning, parity: ParityFiles) -> OpenedDirectory:
     """Open the database and the sync checkpoint file of a data directory. Raises StorageRefused, StorageError or
     OSError, and then leaves nothing open."""
-    found = _find(directory)
-    founding = found.mark == FOUNDING
+    marker = _find(directory)
+    founding = marker.mark == FOUNDING
     parity.prepare_open()
     try:
         database = Database(directory.database, tuning, create=founding, parity=parity)
@@ -81,10 +81,10 @@ def open_disk(directory: DataDirectory, node: NodeId, tuning: Tuning, parity: Pa
             raise
         database = Database(directory.database, tuning, create=False, parity=parity)
     try:
-        before = _identify(database, directory, node, found)
+        before = _identify(database, directory, node, marker)
         if before.has_segments:
             database.set_options(Family.PAYLOAD, segmented_payload_options(tuning))
-        return _boot(database, directory, before, found)
+        return _boot(database, directory, before, marker)
     except BaseException:
         database.close(flush=False)
         raise
@@ -118,26 +118,26 @@ def _find(directory: DataDirectory) -> _Found:
         Marker(directory.marker, store_id, FOUNDING).close()
         return _Found(store_id, FOUNDING)
     try:
-        found = _Found(*read_marker(directory.marker))
+        marker = _Found(*read_marker(directory.marker))
     except MarkerLost as problem:
-        found = _Found(StoreId(0), None, str(problem))
-    if found.mark != FOUNDING and not directory.has_database:
+        marker = _Found(StoreId(0), None, str(problem))
+    if marker.mark != FOUNDING and not directory.has_database:
         raise StorageRefused(
             f"{directory.path} has a sync checkpoint (the file that records the last synced write) but no database. "
             f"{_START_OVER}"
         )
-    return found
+    return marker
 
 
-def _identify(database: Database, directory: DataDirectory, node: NodeId, found: _Found) -> DiskIdentity:
+def _identify(database: Database, directory: DataDirectory, node: NodeId, marker: _Found) -> DiskIdentity:
     """Return the disk's stored identity as the last open left it. On the first open its boot count is 0."""
     value = database.get(Family.NODE, IDENTITY_KEY)
     if value is None:
-        if found.mark != FOUNDING:
+        if marker.mark != FOUNDING:
             raise StorageRefused(
                 f"the database in {directory.path} has no node identity, so it has lost all its data. {_START_OVER}"
             )
-        return DiskIdentity(node, found.store_id, BootCount(0))
+        return DiskIdentity(node, marker.store_id, BootCount(0))
     identity = decode_identity(value)
     if identity.node != node:
         raise StorageRefused(
@@ -188,10 +188,10 @@ def _write(database: Database, replicas: Iterable[ReplicaRow], node: dict[bytes,
     database.sync()
 
 
-def _boot(database: Database, directory: DataDirectory, before: DiskIdentity, found: _Found) -> OpenedDirectory:
-    mark = found.mark
-    problem = found.problem
-    if mark is not None and found.store_id != before.store_id:
+def _boot(database: Database, directory: DataDirectory, before: DiskIdentity, marker: _Found) -> OpenedDirectory:
+    mark = marker.mark
+    problem = marker.problem
+    if mark is not None and marker.store_id != before.store_id:
         mark = None
         problem = "the sync checkpoint belongs to another disk"
     if mark is not None:

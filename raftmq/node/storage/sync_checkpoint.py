@@ -83,7 +83,7 @@ def read_marker(path: Path) -> tuple[StoreId, MarkerRecord]:
         content = path.read_bytes()
     except (FileNotFoundError, IsADirectoryError) as error:
         raise MarkerLost(f"the sync checkpoint cannot be read: {error.strerror}") from error
-    found: list[tuple[MarkerRecord, StoreId]] = []
+    marks: list[tuple[MarkerRecord, StoreId]] = []
     problems: list[str] = []
     for at in (0, SLOT_BYTES):
         try:
@@ -91,10 +91,10 @@ def read_marker(path: Path) -> tuple[StoreId, MarkerRecord]:
         except MarkerLost as problem:
             problems.append(str(problem))
         else:
-            found.append((mark, store))
-    if not found:
+            marks.append((mark, store))
+    if not marks:
         raise MarkerLost(f"the sync checkpoint is damaged: {problems[0]}")
-    mark, store = max(found)
+    mark, store = max(marks)
     return store, mark
 
 

@@ -176,15 +176,15 @@ def _check_end(directory: DataDirectory, report: Report, *, is_damaged: bool) ->
 
 def _check_replicas(database: Database, files: Files, report: Report) -> None:
     logs = SegmentedLogs(StoredLogs(database), files)
-    known: set[Generation] = set()
+    generations: set[Generation] = set()
     for row in _rows(database, report):
-        known.add(row.generation)
+        generations.add(row.generation)
         place = f"group {row.group}"
         if row.damaged is not None:
-            known.add(row.damaged)
+            generations.add(row.damaged)
             report.error(place, f"it was found damaged, and has not caught up yet. {_set_aside(database, logs, row)}")
         if row.installing is not None:
-            known.add(row.installing)
+            generations.add(row.installing)
             report.note(
                 place, "a snapshot was being received when the node stopped: the next start removes the partial data"
             )
@@ -198,7 +198,7 @@ def _check_replicas(database: Database, files: Files, report: Report) -> None:
     for family in REPLICA_FAMILIES:
         try:
             for generation in _generations(database, family):
-                if generation not in known:
+                if generation not in generations:
                     left.setdefault(generation, []).append(family.value)
         except StorageError as error:
             report.error("database", f"{family.value}: {error}")

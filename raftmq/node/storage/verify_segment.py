@@ -41,13 +41,13 @@ def check_segment(logs: StoredLogs, generation: Generation, log_begins: Offset, 
 
     `log_begins` is the first offset in the replica's log. Raises StorageError if reading cannot continue.
     """
-    (found,) = logs.held_values(generation, [ROW])
-    if found is None:
+    (encoded_row,) = logs.held_values(generation, [ROW])
+    if encoded_row is None:
         if next(logs.held(generation, b"", b"\xff"), None) is not None:
             problem("the compacted segment has data, but its summary is missing")
         return ""
     try:
-        row = SegmentRow.decode(found)
+        row = SegmentRow.decode(encoded_row)
     except CorruptSegment as error:
         problem(str(error))
         return ""
@@ -69,22 +69,22 @@ class _Check:
 
     def records(self) -> None:
         row = self._row
-        found = SegmentRow(self._row.before, self._row.deletions_before, self._row.log_start)
+        actual_row = SegmentRow(self._row.before, self._row.deletions_before, self._row.log_start)
         for key, value in self._logs.held(self._generation, RECORD, KEY):
             try:
                 offset, kept = key_offset(key), decode_kept(value)
                 digest = hash_of_record(offset, value)
-                found = found.changed(kept.count, len(value), int.from_bytes(digest, "big"))
+                actual_row = actual_row.changed(kept.count, len(value), int.from_bytes(digest, "big"))
                 if not row.log_start <= offset < row.before:
                     self._problem(f"the compacted segment has a record at offset {offset}, outside its offset range")
                 if not isinstance(kept.content, WholeBatch):
                     self._record(offset, types_pb2.Record.FromString(kept.content), len(value), digest)
             except (CorruptSegment, DecodeError) as error:
                 self._problem(f"the compacted segment, row {key.hex()}: {error}")
-        if found != row:
+        if actual_row != row:
             self._problem(
-                f"the compacted segment holds {found.records} records with {found.size} bytes "
-                f"and digest {found.digest:032x}; its summary says {row.records}, {row.size} and {row.digest:032x}"
+                f"the compacted segment holds {actual_row.records} records with {actual_row.size} bytes "
+                f"and digest {actual_row.digest:032x}; its summary says {row.records}, {row.size} and {row.digest:032x}"
             )
         self._expect(KEY, DELETION, self._keys, "keys")
         self._expect(DELETION, _END, self._deletions, "tombstones")
@@ -107,6 +107,6 @@ class _Check:
             self._deletions += is_deletion
 
     def _expect(self, begin: bytes, end: bytes, count: int, what: str) -> None:
-        found = sum(1 for _ in self._logs.held(self._generation, begin, end))
-        if found != count:
-            self._problem(f"the compacted segment's index has {found} {what}, but its records have {count}")
+        actual_count = sum(1 for _ in self._logs.held(self._generation, begin, end))
+        if actual_count != count:
+            self._problem(f"the compacted segment's index has {actual_count} {what}, but its records have {count}")

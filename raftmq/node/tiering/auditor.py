@@ -38,10 +38,10 @@ class Auditor:
         sample = None
         async for group, segment in self._evicted():
             size = sizes.get(layout.segment_key(bucket.cluster_id, group, segment.name))
-            known = bucket.losses.cause(group, segment)
-            is_as_known = size is None if known == MISSING else size == segment.object_bytes and not known
+            loss_cause = bucket.losses.cause(group, segment)
+            is_as_known = size is None if loss_cause == MISSING else size == segment.object_bytes and not loss_cause
             if not is_as_known:
-                await self._check(group, segment, whole=known == DAMAGED)
+                await self._check(group, segment, whole=loss_cause == DAMAGED)
             count += 1
             if self._is_sample_due() and int.from_bytes(self._entropy(8)) % count == 0:
                 sample = group, segment
@@ -65,8 +65,11 @@ class Auditor:
                     break  # A restore has not reset the manifest yet.
                 if not (segments := list(islice(replica.manifest.from_index(index), STEP))):
                     break
-                for one in segments:
-                    if one.first_index < replica.row.raft_start and one.next_offset > replica.machine.log_start_offset:
-                        yield group, one
+                for segment in segments:
+                    if (
+                        segment.first_index < replica.row.raft_start
+                        and segment.next_offset > replica.machine.log_start_offset
+                    ):
+                        yield group, segment
                 index = segments[-1].last_index + 1
                 await pause()

@@ -148,14 +148,14 @@ class Bucket:
         A caller that asks for a single byte wants a single batch, and nothing is read ahead for it.
         """
         entries = await self._read(group, segments, lambda block: block.next_offset > offset, max_bytes > 1, offset)
-        found: list[BatchRow] = []
+        batches: list[BatchRow] = []
         for entry in islice(entries, bisect_right(entries, offset, key=_NEXT_OFFSET), None):
             if entry.count:
                 max_bytes -= len(entry.inline) + len(entry.payload)
-                if entry.base_offset >= end or (found and max_bytes < 0):
+                if entry.base_offset >= end or (batches and max_bytes < 0):
                     break
-                found.append(BatchRow.of(entry))
-        return found
+                batches.append(BatchRow.of(entry))
+        return batches
 
     async def entries(self, group: GroupId, segments: Sequence[RemoteSegment], first: LogIndex) -> list[LogEntry]:
         """Return the entries from `first` to the end of its block."""
@@ -274,7 +274,7 @@ class Bucket:
 
     def _evict(self, size: int, newest: _Place | None = None) -> None:
         while self.total > size and len(self._cache) > 2:  # a block and its index always fit
-            read = (one for one in self._cache if one not in self._unread and one != newest)
+            read = (key for key in self._cache if key not in self._unread and key != newest)
             self.total -= self._cache.pop(oldest := next(read, next(iter(self._cache))))[1]
             self._unread.pop(oldest, None)
 
@@ -300,10 +300,10 @@ class Bucket:
         """Return what is at `place`, whose load was just started if it is not in the cache."""
         if place in self._cache:
             return self._cache[place][0]
-        found = await asyncio.shield(self._loads[place])
-        if isinstance(found, NotReady):
-            raise found.copy()
-        return found
+        result = await asyncio.shield(self._loads[place])
+        if isinstance(result, NotReady):
+            raise result.copy()
+        return result
 
     async def _load(
         self, place: _Place, decoder: Callable[[bytes], list[Any]], item_bytes: int

@@ -62,15 +62,15 @@ def conflict_key(cluster_id: str) -> str:
 
 
 def claims_in(keys: Iterable[str]) -> list[Claim]:
-    return [Claim(int(found[1], 16), int(found[2]), found[3]) for found in map(_CLAIM.fullmatch, keys) if found]
+    return [Claim(int(match[1], 16), int(match[2]), match[3]) for match in map(_CLAIM.fullmatch, keys) if match]
 
 
 def folders_in(keys: Iterable[str]) -> dict[GroupId, Folder]:
     folders = defaultdict[GroupId, Folder](Folder)
-    for found in filter(None, map(_OF_PARTITION.fullmatch, keys)):
-        folder = folders[GroupId(int(found[1]))]
-        if found[2]:
-            folder.segments.append((int(found[3]), found[2]))
+    for match in filter(None, map(_OF_PARTITION.fullmatch, keys)):
+        folder = folders[GroupId(int(match[1]))]
+        if match[2]:
+            folder.segments.append((int(match[3]), match[2]))
         else:
-            folder.deleted_ms.append(int(found[4]))
+            folder.deleted_ms.append(int(match[4]))
     return dict(folders)

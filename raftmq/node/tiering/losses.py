@@ -30,16 +30,16 @@ class Losses:
     def note(self, group: GroupId, segment: RemoteSegment, cause: str) -> None:
         """Record what a check of the segment has found. An empty `cause` means that it is intact."""
         was_lost = bool(self.cause(group, segment))
-        found = self._image().partition(group)
+        topic_and_partition = self._image().partition(group)
         if cause:
             self._lost.setdefault(group, {})[segment.name] = segment, cause
         elif was_lost:
             del self._lost[group][segment.name]
-        if cause and not was_lost and found is not None:
+        if cause and not was_lost and topic_and_partition is not None:
             _log.error(
                 "an object is lost",
-                topic=found[0].name,
-                partition=found[1].partition,
+                topic=topic_and_partition[0].name,
+                partition=topic_and_partition[1].partition,
                 offsets=f"{segment.first_offset}-{segment.next_offset - 1}",
                 object=f"{group}/{segment.name}",
                 cause=cause,
@@ -47,10 +47,12 @@ class Losses:
 
     def offsets(self, group: GroupId, start: int) -> list[range]:
         """Return the lost offsets of a partition from `start` on, in order. Adjacent ranges are joined."""
-        found: list[range] = []
-        for first, end in sorted((one.first_offset, one.next_offset) for one, _ in self._lost.get(group, {}).values()):
-            if found and found[-1].stop == first:
-                found[-1] = range(found[-1].start, end)
+        ranges: list[range] = []
+        for first, end in sorted(
+            (segment.first_offset, segment.next_offset) for segment, _ in self._lost.get(group, {}).values()
+        ):
+            if ranges and ranges[-1].stop == first:
+                ranges[-1] = range(ranges[-1].start, end)
             elif max(first, start) < end:
-                found.append(range(max(first, start), end))
-        return found
+                ranges.append(range(max(first, start), end))
+        return ranges

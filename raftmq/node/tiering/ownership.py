@@ -55,14 +55,14 @@ class Ownership:
 
     async def _check(self) -> bool:
         store = self._store
-        mine = self._claim
+        own_claim = self._claim
         now = asyncio.get_running_loop().time
         keys, claims = await self._list()
-        if mine not in claims or self._claimed_at is None:
+        if own_claim not in claims or self._claimed_at is None:
             self._claimed_at = None
-            await store.put(layout.claim_key(self._cluster_id, mine), b"")
+            await store.put(layout.claim_key(self._cluster_id, own_claim), b"")
             self._claimed_at = now()
-        others = [claim for claim in claims if claim.store_id == mine.store_id and claim != mine]
+        others = [claim for claim in claims if claim.store_id == own_claim.store_id and claim != own_claim]
         conflict = layout.conflict_key(self._cluster_id)
         if self.owes_marker:
             await store.put(conflict, b"")
@@ -73,7 +73,7 @@ class Ownership:
             with suppress(ObjectMissing):  # A listing may omit the marker. Only a read shows that it was removed.
                 await store.get(conflict)
                 keys.append(conflict)
-        self.has_conflict = conflict in keys or any(claim.boot_count >= mine.boot_count for claim in others)
+        self.has_conflict = conflict in keys or any(claim.boot_count >= own_claim.boot_count for claim in others)
         if self.has_conflict:
             _log.error("another cluster uses the same objects", folder=layout.owners_folder(self._cluster_id))
             if conflict not in keys:

@@ -64,4 +64,6 @@ def decode_block(block: Block, content: bytes) -> list[LogEntry]:
 
 def decode_entries(rows: Iterable[StoredEntry], position: int, content: bytes) -> list[LogEntry]:
     """Join `rows` with their payloads. `content` begins at `position` in the object. Raises CorruptEntry."""
-    return [decode(one.row, content[(at := one.payload_at - position) : at + one.payload_bytes]) for one in rows]
+    return [
+        decode(entry.row, content[(at := entry.payload_at - position) : at + entry.payload_bytes]) for entry in rows
+    ]

@@ -119,12 +119,12 @@ class Sweeper:
         if not self._replicas.led:
             return
         listed = await self._store.list(self._cluster_id)
-        await self._auditor.compare(await self._compute(lambda: {one.key: one.size for one in listed}))
+        await self._auditor.compare(await self._compute(lambda: {info.key: info.size for info in listed}))
         if self._may_delete:
             await self._delete_garbage(listed)
 
     async def _delete_garbage(self, listed: Sequence[ObjectInfo]) -> None:
-        folders = await self._compute(partial(layout.folders_in, (one.key for one in listed)))
+        folders = await self._compute(partial(layout.folders_in, (info.key for info in listed)))
         await self._check()
         self._failed_writes = 0
         self._write_error = None

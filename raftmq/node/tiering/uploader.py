@@ -94,8 +94,8 @@ class Uploader:
                 before, visited, led = visited, {}, self._replicas.led
                 self.compacted &= led.keys()
                 for group in sorted(led.keys() - self._working):
-                    if (found := self._led(group)) is not None:
-                        visited[group] = found[1].applied_index, found[2]
+                    if (led_partition := self._led(group)) is not None:
+                        visited[group] = led_partition[1].applied_index, led_partition[2]
                         if visited[group] != before.get(group) or (turn + group) % IDLE_TURNS == 0:
                             self._working.add(group)
                             tasks.create_task(self._work(group))
@@ -103,18 +103,24 @@ class Uploader:
     def _led(self, group: GroupId) -> tuple[Replica, PartitionMachine, TopicSettings] | None:
         """Return a partition that this node leads, if it is or was tiered."""
         replica = self._replicas.led.get(group)
-        found = self._image().partition(group)
-        if replica is None or found is None or not (found[0].settings.tiered or found[0].was_tiered):
+        topic_and_partition = self._image().partition(group)
+        if (
+            replica is None
+            or topic_and_partition is None
+            or not (topic_and_partition[0].settings.tiered or topic_and_partition[0].was_tiered)
+        ):
             return None
         if not replica.can_serve() or not isinstance(machine := replica.machine, PartitionMachine):
             return None
         if machine.compaction_target is None:
-            return replica, machine, found[0].settings
-        if not found[0].settings.tiered:
+            return replica, machine, topic_and_partition[0].settings
+        if not topic_and_partition[0].settings.tiered:
             self.compacted.discard(group)
         elif group not in self.compacted:
             self.compacted.add(group)
-            _log.error("a partition that was compacted cannot be tiered", topic=found[0].name, group=group)
+            _log.error(
+                "a partition that was compacted cannot be tiered", topic=topic_and_partition[0].name, group=group
+            )
         return None
 
     async def _work(self, group: GroupId) -> None:
@@ -167,14 +173,16 @@ class Uploader:
         wall_ms = self._clock.wall_ms()
         maintenance = self._maintenance
 
-        def is_due(one: RemoteSegment) -> bool:
-            return _exceeds(settings, wall_ms - one.last_wall_ms, extents.size_from(LogIndex(one.last_index + 1)))
+        def is_due(segment: RemoteSegment) -> bool:
+            return _exceeds(
+                settings, wall_ms - segment.last_wall_ms, extents.size_from(LogIndex(segment.last_index + 1))
+            )
 
         due = list(takewhile(is_due, islice(machine.manifest.from_index(machine.raft_start), EVICTED_MAX)))
         if not due:
             return []
         kept_from, _ = maintenance.removable(replica, self._clock.tick(), maintenance.held_bytes_max)
-        return [one for one in due if one.last_index < kept_from]
+        return [segment for segment in due if segment.last_index < kept_from]
 
     async def _expect_stored(self, replica: Replica, due: Sequence[RemoteSegment]) -> None:
         """Read the segments that are about to leave the disks from the store, and store the damaged ones again.
@@ -186,7 +194,7 @@ class Uploader:
         """
         others = (self._witnesses(other) for other in self._replicas.groups.values() if other is not replica)
         witnesses = self._witnesses(replica) + [
-            one for found in islice(filter(None, others), WITNESSES_MAX) for one in found
+            witness for candidates in islice(filter(None, others), WITNESSES_MAX) for witness in candidates
         ]
         if witnesses and await self._are_all_missing(witnesses):
             raise StoreMisconfigured(
@@ -213,10 +221,10 @@ class Uploader:
         start = replica.machine.log_start_offset
         if manifest is None or manifest.cluster_id != self._bucket.cluster_id:
             return []
-        found = manifest.live_before(replica.row.raft_start, start, WITNESSES_MAX)[::-1]
-        if len(found) == WITNESSES_MAX:
-            found[-1] = next(manifest.after_offset(start))
-        return [(replica.id, one) for one in found]
+        segments = manifest.live_before(replica.row.raft_start, start, WITNESSES_MAX)[::-1]
+        if len(segments) == WITNESSES_MAX:
+            segments[-1] = next(manifest.after_offset(start))
+        return [(replica.id, segment) for segment in segments]
 
     async def _store_again(self, replica: Replica, segment: RemoteSegment) -> None:
         if segment.first_index < replica.row.raft_start:

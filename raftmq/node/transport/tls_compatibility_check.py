@@ -26,17 +26,17 @@ async def check_encryption(config: NodeConfig) -> None:
     if cluster.accepts_both:
         return
     hosts = [NodeId(node.id) for node in cluster.nodes if node.id != config.host_id]
-    found = await asyncio.gather(*(accepted_at(str(config.dial(node))) for node in hosts))
-    running = {node: accepted for node, accepted in zip(hosts, found, strict=True) if accepted != Accepted()}
+    answers = await asyncio.gather(*(accepted_at(str(config.dial(node))) for node in hosts))
+    running = {node: accepted for node, accepted in zip(hosts, answers, strict=True) if accepted != Accepted()}
     understood = {
         node for node, accepted in running.items() if (accepted.plain_text if cluster.tls is None else accepted.tls)
     }
     others = ", ".join(str(node) for node in sorted(running.keys() - understood))
     if not others or 1 + len(understood) >= majority(len(cluster.nodes)):
         return
-    mine, theirs = ("plain text", "TLS") if cluster.tls is None else ("TLS", "plain text")
+    local, remote = ("plain text", "TLS") if cluster.tls is None else ("TLS", "plain text")
     raise CutOff(
-        f"it would be cut off from the other nodes: its cluster.yml allows only {mine}, but running nodes ({others}) "
-        f"accept only {theirs}. To switch, every node must accept both for a while: restart the nodes one at a time "
+        f"it would be cut off from the other nodes: its cluster.yml allows only {local}, but running nodes ({others}) "
+        f"accept only {remote}. To switch, every node must accept both for a while: restart the nodes one at a time "
         "with 'allow_plain_text: true' under 'tls'"
     )

@@ -46,7 +46,7 @@ class Chain:
             self.states.pop(group, None)
         lost = Manifest.decode(manifest.summary).lost
         for record in manifest.changed:
-            self.lost[record.group] = tuple(one for one in lost if one.group == record.group)
+            self.lost[record.group] = tuple(loss for loss in lost if loss.group == record.group)
             kept = self.groups[record.group] = StoredGroup()  # A reference would keep the whole manifest in memory.
             kept.CopyFrom(record)
             kept.ClearField("log")
@@ -98,7 +98,11 @@ class Contents:
 
     async def read_back(self) -> None:
         """Read all blocks of the restore point, and verify their checksums. Raises DamagedBackup."""
-        blocks = [block for group, one in self.chain.groups.items() for block in (*one.state, *self.logs[group])]
+        blocks = [
+            block
+            for group, group_record in self.chain.groups.items()
+            for block in (*group_record.state, *self.logs[group])
+        ]
         blocks += [block for tail in self.manifest.tails for block in tail.log]
         async with aclosing(self.chain.objects.frames(blocks)) as frames:
             async for _ in frames:
@@ -118,16 +122,18 @@ class Contents:
         """Return the log entries of one block from `first` on, or none if that entry is not stored."""
         block = next((block for block in self.logs.get(group, ()) if block.last_index >= first), None)
         parts = [part_of(frame) async for _, frame in self.chain.objects.frames([block] if block else [])]
-        found = [one for part in parts if isinstance(part, SnapshotEntries) for one in part.entries]
-        return tuple(found[first - found[0].index :]) if found and found[0].index <= first else ()
+        log_entries = [entry for part in parts if isinstance(part, SnapshotEntries) for entry in part.entries]
+        return (
+            tuple(log_entries[first - log_entries[0].index :]) if log_entries and log_entries[0].index <= first else ()
+        )
 
 
 async def read_contents(objects: ChainObjects, point: Point) -> Contents:
     """Read the manifests of `point` and its ancestors. Raises DamagedBackup, NoBackup and ObjectStoreError."""
     lineage = await _lineage(objects, point)
     contents = Contents(Chain(objects), lineage[-1][1], {})
-    for one, manifest, size in lineage:
-        contents.chain.apply(one, manifest, size)
+    for ancestor, manifest, size in lineage:
+        contents.chain.apply(ancestor, manifest, size)
         for record in manifest.changed:
             if not record.continues:
                 contents.logs[record.group] = []
@@ -138,7 +144,9 @@ async def read_contents(objects: ChainObjects, point: Point) -> Contents:
 async def _lineage(objects: ChainObjects, point: Point) -> list[tuple[Point, RestorePoint, int]]:
     """Return `point` and its ancestors, oldest first. The listing only serves to read their manifests in parallel."""
     lineage = [(point, *await objects.manifest(point.key))]
-    earlier = [one.key for one in await list_points(objects.store, f"{point.chain}/points") if one.id < point.id]
+    earlier = [
+        ancestor.key for ancestor in await list_points(objects.store, f"{point.chain}/points") if ancestor.id < point.id
+    ]
     fetched: dict[str, tuple[RestorePoint, int]] = {}
 
     async def fetch(key: str) -> None:

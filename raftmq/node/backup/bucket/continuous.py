@@ -210,11 +210,11 @@ class ContinuousBackup:
         chain = None
         unreadable = []
         for last in sorted(newest.values(), key=lambda point: point.id, reverse=True):
-            if (found := await self._load(last)) is None:
+            if (loaded_chain := await self._load(last)) is None:
                 unreadable.append(last.history)
-            elif await continues(self.source, found):
+            elif await continues(self.source, loaded_chain):
                 history = last.history
-                chain = found
+                chain = loaded_chain
                 break
         else:
             history = unreadable[0] if unreadable else layout.new_history(self.cluster_id, taken)

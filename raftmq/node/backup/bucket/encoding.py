@@ -100,9 +100,9 @@ class ChainCodec:
         body = data[:-_DIGEST_BYTES]
         if len(body) < _HEADER.size or not body.startswith(_MAGIC) or digest_of(body) != data[-_DIGEST_BYTES:]:
             raise DamagedBackup("it fails its checksum")
-        _, found, key_id = _HEADER.unpack_from(body)
-        if found != FORMAT:
-            raise NoBackup(f"the restore point has format {found}: use the release of raftmq that created it")
+        _, format_version, key_id = _HEADER.unpack_from(body)
+        if format_version != FORMAT:
+            raise NoBackup(f"the restore point has format {format_version}: use the release of raftmq that created it")
         if key_id == _NO_KEY != self._key_id:
             raise WrongKey("the restore point is not encrypted, so the key cannot authenticate it: omit --key-file")
         if key_id != self._key_id:

@@ -30,9 +30,11 @@ def expired_chains(keys: Sequence[str], since_ms: int) -> set[str]:
 
 def _successor(keys: Sequence[str], since_ms: int) -> Point | None:
     """Return the newest complete restore point that had ended by `since_ms`, and is not known to be damaged."""
-    known = set(keys)
-    usable = (one for one in layout.points_in(keys) if one.is_complete and layout.damage_key(one.chain) not in known)
-    return max((one for one in usable if one.ended_ms <= since_ms), key=lambda one: one.id, default=None)
+    key_set = set(keys)
+    usable = (
+        point for point in layout.points_in(keys) if point.is_complete and layout.damage_key(point.chain) not in key_set
+    )
+    return max((point for point in usable if point.ended_ms <= since_ms), key=lambda point: point.id, default=None)
 
 
 def deletion_order(keys: Sequence[str], chains: Collection[str]) -> tuple[list[str], list[str]]:
@@ -70,7 +72,7 @@ class Expiry:
         chains = expired_chains(keys, since_ms).difference(in_use)
         points = layout.points_in(keys)
         chains -= {chain for chain in sorted(chains) if await self._may_have_other_key(chain, points)}
-        newest = {one.chain: one for one in points if one.chain in chains}
+        newest = {point.chain: point for point in points if point.chain in chains}
         if newest and (successor := _successor(keys, since_ms)) is not None:
             if (lost := await self._check(successor)) is None:
                 return []
@@ -121,7 +123,7 @@ class Expiry:
         A manifest that was listed but is missing leaves that open. If it is gone for good, the next listing omits it.
         """
         objects = ChainObjects(self._store, chain, self._key)
-        for point in (one for one in points if one.chain == chain):
+        for point in (point for point in points if point.chain == chain):
             try:
                 await objects.manifest(point.key)
             except DamagedBackup as error:

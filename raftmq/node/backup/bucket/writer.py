@@ -214,6 +214,6 @@ class PointWriter:
     async def _store_state(self, copy: _Copy) -> None:
         """Store the frames of a state, except for those that the group's previous state has too."""
         previous = self._chain.groups.get(copy.record.group, StoredGroup())
-        known = {block.digest: block for block in previous.state}
+        previous_blocks = {block.digest: block for block in previous.state}
         for frame in copy.state:
-            copy.record.state.append(known.get(digest_of(frame)) or await self._packs.add(frame))
+            copy.record.state.append(previous_blocks.get(digest_of(frame)) or await self._packs.add(frame))

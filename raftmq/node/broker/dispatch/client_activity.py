@@ -188,12 +188,12 @@ class ClientActivity:
         self.delivered += delivered
 
     def _note_fetching(self, now: float) -> None:
-        known = self._sources
+        sources = self._sources
         for source in self._fetching:
-            if (use := known.get(source)) is not None:
+            if (use := sources.get(source)) is not None:
                 use.last_s = now
-            elif len(known) < SOURCES_MAX:
-                known[source] = _Use(now)
+            elif len(sources) < SOURCES_MAX:
+                sources[source] = _Use(now)
 
     # -- reporting ---------------------------------------------------------------------------------------------------
 
@@ -227,15 +227,15 @@ class ClientActivity:
         """
         now = self.now()
         self._note_fetching(now)
-        found: dict[tuple[str, str, str | None], ConsumerState] = {}
+        states: dict[tuple[str, str, str | None], ConsumerState] = {}
         for (topic, group, worker, partition), use in self._sources.items():
             idle_s = 0.0 if use.in_flight else now - use.last_s
             state = ConsumerState(topic, group, worker or "", worker is not None, idle_s=idle_s)
-            state = found.setdefault((topic, group, worker), state)
+            state = states.setdefault((topic, group, worker), state)
             state.idle_s = min(state.idle_s, idle_s)
             if partition is not None:
                 state.partitions.append(partition)
-        return (state for state in found.values() if state.topic)
+        return (state for state in states.values() if state.topic)
 
 
 def _source(request: Any) -> Source | None:

@@ -287,8 +287,8 @@ class CallDispatcher:
     def _voters(self, group: GroupId) -> list[NodeId]:
         if (held := self._replicas.group(group)) is not None:
             return [voter.node for voter in held.voters()]
-        found = self._controller.image.partition(group)
-        return [] if found is None else [voter.node for voter in found[1].replicas]
+        topic_and_partition = self._controller.image.partition(group)
+        return [] if topic_and_partition is None else [voter.node for voter in topic_and_partition[1].replicas]
 
     def has_lost_quorum(self, group: GroupId) -> bool:
         """Return whether this node has not heard a majority of `group` for longer than an election takes."""
@@ -297,9 +297,11 @@ class CallDispatcher:
 
     def _leaderless(self, group: GroupId) -> NoLeader:
         """Return the error that explains why the Raft group `group` has no leader, as far as this node can tell."""
-        found = self._controller.image.partition(group)
+        topic_and_partition = self._controller.image.partition(group)
         what = "the controller" if group == CONTROLLER_GROUP else "the partition"
-        what = what if found is None else f"{found[0].name}/{found[1].partition}"
+        what = (
+            what if topic_and_partition is None else f"{topic_and_partition[0].name}/{topic_and_partition[1].partition}"
+        )
         return no_leader(what, self._voters(group), self._controller.node_silence_ms)
 
     def _leader(self, target: Target) -> tuple[NodeId, Term] | None:

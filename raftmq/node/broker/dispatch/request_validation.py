@@ -32,9 +32,9 @@ def expect_named(request: Any, **things: str) -> None:
     """Raise InvalidArgument if a required request field is empty. Each keyword is a field name, and its value is the
     noun for the error message, such as "topic".
     """
-    for field, thing in things.items():
+    for field, noun in things.items():
         if not getattr(request, field):
-            raise InvalidArgument(f"no {thing} was specified", field=field)
+            raise InvalidArgument(f"no {noun} was specified", field=field)
 
 
 def expect_at_most(limit: int, value: int, field: str) -> None:

@@ -90,14 +90,16 @@ class FailbackMethods:
         requests = [
             SubRequest(
                 mirrors_pb2.DemotePartitionRequest(
-                    topic=topic.name, topic_id=topic.topic_id, partition=one.partition, epoch=epoch
+                    topic=topic.name, topic_id=topic.topic_id, partition=partition.partition, epoch=epoch
                 )
             )
-            for one in topic.partitions
+            for partition in topic.partitions
         ]
         # These are calls of their own, so each may be forwarded once even if this call already was.
-        own = replace(context, forwarded=False)
-        await self._dispatcher.fan_out(rpc_methods.DEMOTE_PARTITION, FanOut(requests, complete, LIMIT_MS), own)
+        unforwarded_context = replace(context, forwarded=False)
+        await self._dispatcher.fan_out(
+            rpc_methods.DEMOTE_PARTITION, FanOut(requests, complete, LIMIT_MS), unforwarded_context
+        )
 
     async def demote_partition(
         self, request: mirrors_pb2.DemotePartitionRequest, context: CallContext

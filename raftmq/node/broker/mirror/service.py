@@ -169,11 +169,11 @@ class MirrorService:
 
         parts = [
             SubRequest(
-                mirrors_pb2.DescribeMirrorRequest(topic=topic.name, partitions=[one.partition]),
-                one.partition,
-                Target(one.group, LIMIT_MS),
+                mirrors_pb2.DescribeMirrorRequest(topic=topic.name, partitions=[partition.partition]),
+                partition.partition,
+                Target(partition.group, LIMIT_MS),
             )
-            for one in partitions
+            for partition in partitions
         ]
         return FanOut(parts, merge, LIMIT_MS)
 
@@ -236,22 +236,22 @@ class MirrorService:
             fences = [
                 SubRequest(
                     mirrors_pb2.FenceMirrorRequest(
-                        topic=topic.name, topic_id=topic.topic_id, partition=one.partition, epoch=epoch
+                        topic=topic.name, topic_id=topic.topic_id, partition=partition.partition, epoch=epoch
                     )
                 )
-                for one in topic.partitions
+                for partition in topic.partitions
             ]
             # The fences are calls of their own, so each may be forwarded once even if this call already was.
-            own = replace(context, forwarded=False)
+            unforwarded_context = replace(context, forwarded=False)
             try:
                 fenced = await self._dispatcher.fan_out(
-                    rpc_methods.FENCE_MIRROR, FanOut(fences, complete, LIMIT_MS), own
+                    rpc_methods.FENCE_MIRROR, FanOut(fences, complete, LIMIT_MS), unforwarded_context
                 )
             except MirrorFenced:
                 raise NoLeader(
                     f"another call has just promoted topic {topic.name} from a mirror to a writable topic: try again"
                 ) from None
-            ends = [one.end_offset for one in fenced]
+            ends = [response.end_offset for response in fenced]
             await self._view.decide(
                 lambda image: promote_topic(image, topic.topic_id, epoch, ends, records_lineage=records_lineage),
                 context,

@@ -141,17 +141,17 @@ class QueueAdminMethods:
         Several partitions may have a key.
         """
         partition, _, group = await self._leader(request)
-        known = await group.processed(request.keys, context.within(LIMIT_MS))
+        processed_keys = await group.processed(request.keys, context.within(LIMIT_MS))
         response = queue_pb2.FindProcessedKeysResponse(header=self._view.header(partition.group))
-        for position, key in known:
-            found = response.found.add(position=position, partition=partition.partition, offset=key.offset)
-            found.processed_at.FromMilliseconds(key.wall_ms)
+        for position, key in processed_keys:
+            entry = response.found.add(position=position, partition=partition.partition, offset=key.offset)
+            entry.processed_at.FromMilliseconds(key.wall_ms)
         return response
 
     def _merge_processed(self, answers: Answers[SubRequest, queue_pb2.FindProcessedKeysResponse]) -> Message:
-        found = [key for response in complete(answers) for key in response.found]
-        found.sort(key=lambda key: (key.position, key.partition))
-        return queue_pb2.FindProcessedKeysResponse(header=self._view.header(), found=found)
+        processed_keys = [key for response in complete(answers) for key in response.found]
+        processed_keys.sort(key=lambda key: (key.position, key.partition))
+        return queue_pb2.FindProcessedKeysResponse(header=self._view.header(), found=processed_keys)
 
     # -- peek --------------------------------------------------------------------------------------------------------
 
@@ -467,24 +467,26 @@ def _check_keys(keys: Sequence[bytes]) -> None:
 
 
 def _counts(partition: int, depth: GroupDepth) -> queue_pb2.QueueCounts:
-    known = depth.counts
+    group_counts = depth.counts
     unseen = depth.unseen
-    if known is None:
+    if group_counts is None:
         return queue_pb2.QueueCounts(partition=partition, unseen=unseen)
-    counters = known.counters
-    unfinished = known.ready + known.waiting + known.leased + known.delayed + known.parked
+    counters = group_counts.counters
+    unfinished = (
+        group_counts.ready + group_counts.waiting + group_counts.leased + group_counts.delayed + group_counts.parked
+    )
     counts = queue_pb2.QueueCounts(
         partition=partition,
-        ready=known.ready,
-        leased=known.leased,
-        delayed=known.delayed,
-        parked=known.parked,
-        done=known.done,
+        ready=group_counts.ready,
+        leased=group_counts.leased,
+        delayed=group_counts.delayed,
+        parked=group_counts.parked,
+        done=group_counts.done,
         unseen=unseen,
-        lowest_unfinished=known.floor,
-        waiting=known.waiting,
-        leases=known.leases,
-        start=known.start,
+        lowest_unfinished=group_counts.floor,
+        waiting=group_counts.waiting,
+        leases=group_counts.leases,
+        start=group_counts.start,
         acked=counters[QueueCounter.ACKED],
         retried=counters[QueueCounter.RETRIED],
         expired_leases=counters[QueueCounter.LEASE_EXPIRED],

@@ -48,7 +48,7 @@ class DeadLetterQueues:
 
     def sources(self, topic: str) -> Iterator[DeadLetterSource]:
         """Yield the work queues (queue groups) of other topics whose dead letters can arrive in `topic`."""
-        return (one for shared in self._sources.get(topic, ()) for one in shared if one.topic.name != topic)
+        return (source for shared in self._sources.get(topic, ()) for source in shared if source.topic.name != topic)
 
     def _destinations(self, exchange: str, key: str) -> Iterable[str]:
         exchanges = self.image.exchanges

@@ -129,13 +129,18 @@ class DeadLetters:
         while True:
             image = self._view.image
             group = image.queue_groups.get(queue)
-            found = image.partition(partition)
-            if not (group and found and group.settings.has_dead_letters and self._view.replicas.leads(partition)):
+            topic_and_partition = image.partition(partition)
+            if not (
+                group
+                and topic_and_partition
+                and group.settings.has_dead_letters
+                and self._view.replicas.leads(partition)
+            ):
                 return None
-            if found[0].mirror_source:
+            if topic_and_partition[0].mirror_source:
                 return False
             try:
-                if not await self._copy_batch(*found, group, stuck):
+                if not await self._copy_batch(*topic_and_partition, group, stuck):
                     return True
             except RaftmqError as error:
                 self._failed(group, error)  # most likely the leadership has moved: the next leader copies them
@@ -146,19 +151,21 @@ class DeadLetters:
     ) -> bool:
         """Copy the next batch of dead letters to their dead-letter topics, and return whether more remain."""
         leader = await self._view.queues.group(partition.group, group)
-        found, following = await peek(leader, PeekRequest(RecordState.PARKED, 0, BATCH, unrouted=True, without=stuck))
-        if group.settings.is_share and (gone := [parked.offset for parked in found if parked.is_gone]):
+        parked_messages, following = await peek(
+            leader, PeekRequest(RecordState.PARKED, 0, BATCH, unrouted=True, without=stuck)
+        )
+        if group.settings.is_share and (gone := [parked.offset for parked in parked_messages if parked.is_gone]):
             await leader.execute(Routed(leader.queue, gone, remove=True), self.limit_ms)  # removed while in flight
             return True
-        letters = [_letter(partition, group, parked) for parked in found if parked.record is not None]
-        if unreadable := len(found) - len(letters):
+        letters = [_letter(partition, group, parked) for parked in parked_messages if parked.record is not None]
+        if unreadable := len(parked_messages) - len(letters):
             self._failed(
                 group, DataLoss(f"{unreadable} dead letters of partition {partition.partition} cannot be read")
             )
         safe = await self._carry(topic, group, letters) if letters else ()
         copied = [letter for letter, is_safe in zip(letters, safe, strict=True) if is_safe]
         offsets = [letter.offset for letter in copied]
-        for offset in {parked.offset for parked in found}.difference(offsets):
+        for offset in {parked.offset for parked in parked_messages}.difference(offsets):
             stuck.add(offset)
         if copied:
             # A message that was redriven and parked again meanwhile needs another copy. The ticks detect that.
@@ -267,13 +274,13 @@ def _steps(runs: Iterable[list[DeadLetter]], most: int, *, by_key: bool) -> Iter
     step: list[list[DeadLetter]] = []
     keys: set[bytes] = set()
     for run in runs:
-        own = {letter.record.key for letter in run if letter.record.HasField("key")} if by_key else set()
-        if len(step) == most or not keys.isdisjoint(own):
+        run_keys = {letter.record.key for letter in run if letter.record.HasField("key")} if by_key else set()
+        if len(step) == most or not keys.isdisjoint(run_keys):
             yield step
             step = []
             keys = set()
         step.append(run)
-        keys |= own
+        keys |= run_keys
     if step:
         yield step
 

@@ -37,8 +37,8 @@ class QueueGroupMethods:
 
         Raises InvalidArgument, UnknownTopic, UnknownQueueGroup, or NotReady while this node's metadata may be outdated.
         """
-        if (found := self._view.controller.queue_groups.known(topic, name)) is not None:
-            return found
+        if (existing_group := self._view.controller.queue_groups.known(topic, name)) is not None:
+            return existing_group
         record = self._view.topic(topic)
         if not name:
             raise InvalidArgument("a queue group name is required", field="group")
@@ -71,8 +71,10 @@ class QueueGroupMethods:
     async def set_group(self, request: queue_pb2.SetGroupRequest, context: CallContext) -> queue_pb2.SetGroupResponse:
         groups = self._view.controller.queue_groups
         settings = settings_of(request.settings)
-        if not request.settings.kind and (known := groups.known(request.topic, request.group)):
-            settings = replace(settings, kind=known.settings.kind)  # clients of earlier releases do not know of kinds
+        if not request.settings.kind and (existing_group := groups.known(request.topic, request.group)):
+            settings = replace(
+                settings, kind=existing_group.settings.kind
+            )  # clients of earlier releases do not know of kinds
         change = SetQueueGroup(request.topic, request.group, settings, request.expected_version)
         group = await groups.set(change, context.within(DECISION_LIMIT_MS), validate_only=request.validate_only)
         return queue_pb2.SetGroupResponse(header=self._view.controller_header(), group=self.info(request.topic, group))

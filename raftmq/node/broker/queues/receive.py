@@ -111,12 +111,12 @@ def add_statuses(response: Any, statuses: Sequence[Status]) -> None:
     if _SUCCESS.issuperset(statuses):
         return
     expired = grpc_status.to_message(LeaseExpired("the lease has ended: another worker may have the message"))
-    for position, found in enumerate(statuses):
-        if found is Status.LEASE_EXPIRED:
+    for position, settle_status in enumerate(statuses):
+        if settle_status is Status.LEASE_EXPIRED:
             response.failures.add(position=position, error=expired)
-        elif found is Status.ALREADY_PROCESSED:
+        elif settle_status is Status.ALREADY_PROCESSED:
             response.already_processed.append(position)
-        elif found not in _SUCCESS:
+        elif settle_status not in _SUCCESS:
             response.at_end.append(position)
 
 
@@ -245,9 +245,9 @@ class ReceiveMethod:
         if request.only_existing_group:
             return self._groups.group(request.topic, request.group)
         groups = self._view.controller.queue_groups
-        known = groups.known(request.topic, request.group)
-        if known or request.leave:
-            return known
+        existing_group = groups.known(request.topic, request.group)
+        if existing_group or request.leave:
+            return existing_group
         return await groups.ensure(request.topic, request.group, context.within(LIMIT_MS))
 
     @staticmethod
@@ -391,10 +391,10 @@ class ReceiveMethod:
             for part, _ in answers:
                 del unanswered[part.request.partition]
             responses = answered(answers)
-            found = [answer for answer in responses if answer.messages]
-            for surplus in found[1:]:
+            with_messages = [answer for answer in responses if answer.messages]
+            for surplus in with_messages[1:]:
                 release_unused(dispatcher, request, surplus)
-            return (found or responses or complete(answers))[0]
+            return (with_messages or responses or complete(answers))[0]
 
         try:
             plan = FanOut(parts, merge, _limit_ms(request), until=_has_messages)
@@ -447,10 +447,10 @@ def release_unused(
 
     async def release() -> None:
         context = CallContext.starting(LIMIT_MS, NODE)
-        found = await dispatcher.call(rpc_methods.RECEIVE, _ended(request), context) if answer is None else answer
-        if found.messages:
+        response = await dispatcher.call(rpc_methods.RECEIVE, _ended(request), context) if answer is None else answer
+        if response.messages:
             unused = queue_pb2.ReleaseRequest(topic=request.topic, group=request.group, undelivered=True)
-            unused.tokens.extend(message.token for message in found.messages)
+            unused.tokens.extend(message.token for message in response.messages)
             await dispatcher.call(rpc_methods.RELEASE, unused, context)
 
     in_background(release)

@@ -63,14 +63,14 @@ def origins_of(image: MetadataImage, topic: str) -> list[DeadLetterSource]:
         raise PreconditionFailed(
             f"{topic} is not a dead-letter queue: no queue sends dead letters to it", field="topic"
         )
-    found = [source for source in sources if source.group.settings.dead_letter_remove]
-    if not found:
+    origins = [source for source in sources if source.group.settings.dead_letter_remove]
+    if not origins:
         raise PreconditionFailed(
             f"{topic} has only copies of dead letters, and the originals are still in their source queue group: "
             "redrive them there",
             field="topic",
         )
-    return found
+    return origins
 
 
 def check_duplicates(image: MetadataImage, origins: Iterable[DeadLetterSource], sees: Sees, *, allow: bool) -> str:
@@ -78,7 +78,7 @@ def check_duplicates(image: MetadataImage, origins: Iterable[DeadLetterSource], 
 
     Unless `allow` is set, raise it as PreconditionFailed.
     """
-    shared = [one.topic for one in origins if other_groups(image, one.topic, one.group.name)]
+    shared = [origin.topic for origin in origins if other_groups(image, origin.topic, origin.group.name)]
     if not shared:
         return ""
     names = (declared_name(topic) or topic.name for topic in shared if sees(Resource.TOPIC, topic.name))
@@ -131,11 +131,13 @@ class _Move:
         origins = origins_of(image, request.topic)
         check_duplicates(image, origins, dispatcher.sees(context.caller), allow=request.allow_duplicates)
         self._seals = image.users.seals
-        self._by_topic = {one.topic.name: one.topic for one in origins}
+        self._by_topic = {origin.topic.name: origin.topic for origin in origins}
         self._by_queue = {
-            name: one.topic
-            for one in origins
-            if one.group.name == AMQP and one.group.settings.dead_letter_exchange and (name := declared_name(one.topic))
+            name: origin.topic
+            for origin in origins
+            if origin.group.name == AMQP
+            and origin.group.settings.dead_letter_exchange
+            and (name := declared_name(origin.topic))
         }
         self._held: set[bytes] = set()
 
@@ -196,20 +198,22 @@ class _Move:
 
         A retry produces the same grouping.
         """
-        found = defaultdict[tuple[str, int], list[queue_pb2.QueueMessage]](list)
+        by_destination = defaultdict[tuple[str, int], list[queue_pb2.QueueMessage]](list)
         for message in messages:
             if (destination := self._destination(message)) is None:
                 self.response.skipped += 1
             else:
-                found[destination].append(message)
-        return found
+                by_destination[destination].append(message)
+        return by_destination
 
     def _destination(self, message: queue_pb2.QueueMessage) -> tuple[str, int] | None:
         """Return the topic and partition to which a message returns, or None if its origin is not verified."""
         record = message.record
         appended_ms = message.append_time_ms
         headers = {
-            one.name: one.value.decode(errors="replace") for one in record.headers if one.name in _ORIGIN_HEADERS
+            header.name: header.value.decode(errors="replace")
+            for header in record.headers
+            if header.name in _ORIGIN_HEADERS
         }
         topic = self._by_topic.get(headers.get(_SOURCE_TOPIC, ""))
         if topic is not None and self._seals.vouch_for(DEAD_LETTER_SEAL, record, appended_ms):

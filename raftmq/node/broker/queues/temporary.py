@@ -42,21 +42,21 @@ class TemporaryQueueMethod:
     ) -> queue_pb2.ListTemporaryQueuesResponse:
         response = queue_pb2.ListTemporaryQueuesResponse(header=self._view.controller_header())
         sees = self._dispatcher.sees(context.caller)
-        found = [
+        queues = [
             queue
             for topic, queue in self._view.temporary_queues()
             if request.name_contains in queue.name and sees(Resource.TOPIC, topic)
         ]
-        response.total = len(found)
+        response.total = len(queues)
         others = [] if request.node_id else sorted(self._view.image.nodes.keys() - {response.header.node_id})
         answers = await asyncio.gather(*(self._ask(node, request.name_contains, context) for node in others))
         for node, answer in zip(others, answers, strict=True):
             if answer is None:
                 response.silent_nodes.append(node)
             else:
-                found += answer.queues
+                queues += answer.queues
                 response.total += answer.total
-        response.queues.extend(_fullest(found))
+        response.queues.extend(_fullest(queues))
         return response
 
     async def _ask(self, node: int, text: str, context: CallContext) -> queue_pb2.ListTemporaryQueuesResponse | None:

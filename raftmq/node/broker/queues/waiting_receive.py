@@ -62,7 +62,7 @@ class WaitingReceive:
     ) -> ReceiveResponse:
         """Return the first response with messages. If all partitions fail, raise one of their errors."""
         until = self._began + wait_ms / 1000
-        while not (found := self._take_results()):
+        while not (response := self._take_results()):
             if connections.rejection:  # the watches would stay silent
                 raise Unavailable(connections.rejection)
             left_s = until - self._loop.time()
@@ -74,7 +74,7 @@ class WaitingReceive:
             await asyncio.wait(awaited, timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
             if yields and not self._calls:
                 await asyncio.sleep(YIELD_S)
-        return found
+        return response
 
     def abandon(self) -> list[ReceiveResponse]:
         """Cancel the remaining calls, and return the responses with messages that `run` has not returned."""

@@ -86,13 +86,16 @@ class AclDryRun:
         """
         since = self._clock() - USERS_KEPT_S
         rules = self._rules()
-        found: dict[tuple[str, Resource, str], int] = {}
+        operations_by_key: dict[tuple[str, Resource, str], int] = {}
         for (user, resource, name, bit), at in self._missing.items():
             if at < since or (resource is Resource.TOPIC and is_own(name)):
                 continue  # rules do not apply to raftmq's own topics
             has = self._permissions.rights(Caller.user(user), resource, name) & bit
             if not has and not is_denied(rules, user, resource, name, bit):
                 key = user, resource, name or ANY_NAME
-                found[key] = found.get(key, 0) | bit
+                operations_by_key[key] = operations_by_key.get(key, 0) | bit
         describe = Operation.DESCRIBE.value  # implied by any other permission
-        return [Rule(*key, allow=operations & ~describe or describe) for key, operations in sorted(found.items())]
+        return [
+            Rule(*key, allow=operations & ~describe or describe)
+            for key, operations in sorted(operations_by_key.items())
+        ]

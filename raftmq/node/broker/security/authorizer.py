@@ -245,9 +245,9 @@ def _denial(caller: Caller, need: Need, field: str, name: str, *, is_known: bool
     if need.missing is not None and not is_known:
         return need.missing(f"there is no {resource} {shown!r} that {caller} may see", field=field)
     operation = (need.operation.name or "").lower()
-    thing = "the cluster" if need.resource is Resource.CLUSTER else f"{resource} {shown!r}"
+    subject = "the cluster" if need.resource is Resource.CLUSTER else f"{resource} {shown!r}"
     return PermissionDenied(
-        f"{caller} may not {operation} {thing}" + (f": {need.purpose}" if need.purpose else ""),
+        f"{caller} may not {operation} {subject}" + (f": {need.purpose}" if need.purpose else ""),
         field=field,
         metadata={"operation": operation, "resource": resource, "name": shown},
     )

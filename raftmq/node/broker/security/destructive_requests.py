@@ -78,8 +78,8 @@ def sets_no_removal(request: Any, caller: Caller, image: MetadataImage) -> bool:
     """
     given: dict[str, Any] = QUEUE_GROUP_SETTINGS.given(request.settings)
     wanted = QueueSettings(**given)
-    known = next((group for group in _groups(image, request.topic) if group.name == request.group), None)
-    present = QueueSettings() if known is None else known.own_settings
+    existing_group = next((group for group in _groups(image, request.topic) if group.name == request.group), None)
+    present = QueueSettings() if existing_group is None else existing_group.own_settings
     if wanted.retention not in (KEEPS_LOG, present.retention):
         return False
     drops = _drops_more(present.depth, wanted.depth) or _loses_more(present, wanted)

@@ -187,13 +187,13 @@ class Quotas:
 
     def _buckets_of(self, client: str, quota: ClientQuotaSet) -> dict[str, Bucket]:
         """Return the client's buckets. Setting its quota, even to the same values, resets them and clears any debt."""
-        known = self._buckets.get(client)
-        if known is None or known[0] is not quota:
-            known = self._buckets[client] = quota, {}
+        cached = self._buckets.get(client)
+        if cached is None or cached[0] is not quota:
+            cached = self._buckets[client] = quota, {}
         self._buckets.move_to_end(client)
         if len(self._buckets) > CLIENTS_MAX:
             self._buckets.popitem(last=False)
-        return known[1]
+        return cached[1]
 
 
 class Allowance:

@@ -27,10 +27,10 @@ async def delete_exchange(planning: PlanContext, request: exchanges_pb2.DeleteEx
 
     async def look(planning: PlanContext) -> exchanges_pb2.ExchangeInfo:
         asked = exchanges_pb2.ListExchangesRequest(names=[request.name])
-        found = (await planning.read_as_node(rpc_methods.LIST_EXCHANGES, asked)).exchanges
-        if not found:
+        exchanges = (await planning.read_as_node(rpc_methods.LIST_EXCHANGES, asked)).exchanges
+        if not exchanges:
             raise UnknownExchange(f"there is no exchange {request.name[:100]!r}", field="name")
-        return found[0]
+        return exchanges[0]
 
     exchange = await look(planning)
     return Draft(

@@ -32,21 +32,24 @@ async def reset_offsets(planning: PlanContext, request: groups_pb2.ResetOffsetsR
 
         For "latest" the target keeps moving, so it is not compared: the requests use the previewed offset instead.
         """
-        return [(one.partition, one.HasField("before"), one.before, to == "latest" or one.after) for one in offsets]
+        return [
+            (reset.partition, reset.HasField("before"), reset.before, to == "latest" or reset.after)
+            for reset in offsets
+        ]
 
     async def look(planning: PlanContext) -> list[object]:
         return facts(await moves(planning))
 
     offsets = await moves(planning)
-    known = [one for one in offsets if one.HasField("before")]
-    again = sum(max(0, one.before - one.after) for one in known)
-    skipped = sum(max(0, one.after - one.before) for one in known)
+    committed = [reset for reset in offsets if reset.HasField("before")]
+    again = sum(max(0, reset.before - reset.after) for reset in committed)
+    skipped = sum(max(0, reset.after - reset.before) for reset in committed)
     effects = [f"{count(again, 'record')} will be read again"] * (again > 0) + [
         f"{count(skipped, 'record')} will be skipped"
     ] * (skipped > 0)
     lines = [
-        f"partition {one.partition}: {f'{one.before:,}' if one.HasField('before') else 'none'} → {one.after:,}"
-        for one in offsets[:PARTITIONS_SHOWN]
+        f"partition {reset.partition}: {f'{reset.before:,}' if reset.HasField('before') else 'none'} → {reset.after:,}"
+        for reset in offsets[:PARTITIONS_SHOWN]
     ]
     if len(offsets) > len(lines):
         lines.append(f"and {count(len(offsets) - len(lines), 'other partition')}")
@@ -68,8 +71,8 @@ def _pinned(
 ) -> list[groups_pb2.ResetOffsetsRequest]:
     """Build one reset request for each distinct target offset, listing the partitions that are reset to that offset."""
     partitions: defaultdict[int, list[int]] = defaultdict(list)
-    for one in offsets:
-        partitions[one.after].append(one.partition)
+    for reset in offsets:
+        partitions[reset.after].append(reset.partition)
     requests = []
     for offset, numbers in partitions.items():
         part = deepcopy(request)
@@ -127,8 +130,13 @@ async def abort_transaction(planning: PlanContext, request: transactions_pb2.Abo
     asked = transactions_pb2.DescribeTransactionRequest(id=request.id)
 
     def which(answer: transactions_pb2.DescribeTransactionResponse) -> tuple[int, ...]:
-        one = answer.transaction
-        return one.producer_id, one.producer_epoch, one.state, answer.started_at.ToMilliseconds()
+        transaction = answer.transaction
+        return (
+            transaction.producer_id,
+            transaction.producer_epoch,
+            transaction.state,
+            answer.started_at.ToMilliseconds(),
+        )
 
     async def look(planning: PlanContext) -> tuple[int, ...]:
         return which(await planning.read_as_node(rpc_methods.DESCRIBE_TRANSACTION, asked))

@@ -238,16 +238,18 @@ async def move_back(planning: PlanContext, request: queue_pb2.MoveBackRequest) -
     origins = origins_of(image, request.topic)
     warning = check_duplicates(image, origins, planning.sees, allow=request.allow_duplicates)
     request.allow_duplicates = bool(warning)  # a plan accepts duplicates only if it has warned of them
-    by_name = {one.topic.name: one.topic for one in origins}
+    by_name = {origin.topic.name: origin.topic for origin in origins}
     topics = [topic for name, topic in by_name.items() if planning.sees(Resource.TOPIC, name)]
     waiting = await _waiting(planning, request.topic, request.group)
     limit = request.max_messages
     if not waiting:
         raise PreconditionFailed("the dead-letter queue has no messages to move", field="topic")
     request.max_messages = min(waiting, limit or waiting, 2**32 - 1)
-    details = [f"Possible destination: {declared_name(one) or one.name}" for one in topics[:DESTINATIONS_SHOWN]]
+    details = [f"Possible destination: {declared_name(topic) or topic.name}" for topic in topics[:DESTINATIONS_SHOWN]]
     details.append("They are appended as new messages, so every group that reads a destination receives them.")
-    drops = any(_drops_on_overflow(other.settings) for one in topics for other in image.queue_groups_of(one.topic_id))
+    drops = any(
+        _drops_on_overflow(other.settings) for topic in topics for other in image.queue_groups_of(topic.topic_id)
+    )
     details += ["A destination has a length limit, and drops messages that exceed it."] * drops
 
     def outcome(responses: Sequence[queue_pb2.MoveBackResponse]) -> str:

@@ -118,10 +118,10 @@ class PlanService:
         return name
 
     def _node_of_plan(self, request: plans_pb2.ApplyPlanRequest) -> AtNode | None:
-        found = _ID.fullmatch(request.plan_id)
-        if found is None:
+        match = _ID.fullmatch(request.plan_id)
+        if match is None:
             raise InvalidArgument("must be a plan id, such as 2-9f41c07be3a5", field="plan_id")
-        node = NodeId(int(found[1]))
+        node = NodeId(int(match[1]))
         return AtNode(node) if node != self._view.controller.node_id and node in self._nodes.with_me() else None
 
     async def apply(self, request: plans_pb2.ApplyPlanRequest, context: CallContext) -> plans_pb2.ApplyPlanResponse:

@@ -40,7 +40,9 @@ class Expiry:
             await next_turn(self.INTERVAL_S)
             led = self._replicas.led.items()
             self._oldest = {
-                one.generation: self._oldest[one.generation] for _, one in led if one.generation in self._oldest
+                replica.generation: self._oldest[replica.generation]
+                for _, replica in led
+                if replica.generation in self._oldest
             }
             for group_id in sorted(
                 group_id for group_id, replica in led if replica.compaction_state.segment is not None

@@ -158,14 +158,14 @@ class _SliceBuilder:
         record, the records without a key, and unreadable batches. The first loop runs once per record, so it makes as
         few calls as possible.
         """
-        found = list(moving.newest.items())
-        keys = [hash_of_key(key) for key, _ in found]
+        newest = list(moving.newest.items())
+        keys = [hash_of_key(key) for key, _ in newest]
         olds = self._store.held_values(self._order.generation, [KEY + key for key in keys])
         put = self._rows.append
         log_start = self._order.segment.log_start
         size = 0
         digests = 0
-        for number, (key, (_, place), old) in enumerate(zip(keys, found, olds, strict=True)):
+        for number, (key, (_, place), old) in enumerate(zip(keys, newest, olds, strict=True)):
             if place.offset < log_start:
                 continue  # the record that it replaced was older, and is already gone
             if old is not None:
@@ -212,24 +212,24 @@ class _SliceBuilder:
     def without_deletions(self) -> Slice:
         """Remove the next chunk of expired tombstones from the compacted segment."""
         order = self._order
-        found = self._range(DELETION, order.segment.deletions_before, order.deletions_before)
-        keys = [KEY + key for _, key in found]
+        deletions = self._range(DELETION, order.segment.deletions_before, order.deletions_before)
+        keys = [KEY + key for _, key in deletions]
         rows = self._store.held_values(order.generation, keys)
-        for (offset, _), key, row in zip(found, keys, rows, strict=True):
+        for (offset, _), key, row in zip(deletions, keys, rows, strict=True):
             indexed = None if row is None else KeyIndexEntry.decode(row)
             if indexed is None or indexed.offset != offset:
                 raise CorruptSegment(f"the tombstone at offset {offset} is not the latest record of its key")
             self._drop(indexed)
             self._rows.append((key, None))
             self._step()
-        reached = order.deletions_before if len(found) < CHANGES_MAX else Offset(found[-1][0] + 1)
+        reached = order.deletions_before if len(deletions) < CHANGES_MAX else Offset(deletions[-1][0] + 1)
         return self._done(replace(order.segment, deletions_before=reached))
 
     def without_start(self) -> Slice:
         """Remove the next chunk of records below the log start offset from the compacted segment."""
         order = self._order
-        found = self._range(RECORD, order.segment.log_start, order.log_start)
-        for offset, value in found:
+        rows = self._range(RECORD, order.segment.log_start, order.log_start)
+        for offset, value in rows:
             kept = decode_kept(value)
             self._count(-kept.count, -len(value), hash_of_record(offset, value))
             self._rows.append((record_key(offset), None))
@@ -240,20 +240,20 @@ class _SliceBuilder:
                     if not record.HasField("value"):
                         self._rows.append((deletion_key(offset), None))
             self._step()
-        reached = order.log_start if len(found) < CHANGES_MAX else Offset(found[-1][0] + 1)
+        reached = order.log_start if len(rows) < CHANGES_MAX else Offset(rows[-1][0] + 1)
         return self._done(replace(order.segment, log_start=reached))
 
     def _range(self, kind: bytes, begin: Offset, end: Offset) -> list[tuple[Offset, bytes]]:
         """Return the offsets and values of up to ``CHANGES_MAX`` records or tombstones of the compacted segment, from
         offset `begin` to `end`.
         """
-        found: list[tuple[Offset, bytes]] = []
+        rows: list[tuple[Offset, bytes]] = []
         row_key = record_key if kind == RECORD else deletion_key
         for key, value in self._store.held(self._order.generation, row_key(begin), row_key(end)):
-            found.append((key_offset(key), value))
-            if len(found) == CHANGES_MAX:
+            rows.append((key_offset(key), value))
+            if len(rows) == CHANGES_MAX:
                 break
-        return found
+        return rows
 
     # -- shared helpers ----------------------------------------------------------------------------------------------
 
@@ -368,16 +368,16 @@ def read_records(
     Records may move into the segment while the log is being read. They are then read from there. Raises StorageError.
     """
     from_segment = partial(read_segment_records, store, generation, offset, max_bytes, term, exact_times=exact_times)
-    found = from_segment()
-    if found is not None:
-        return found
+    segment_read = from_segment()
+    if segment_read is not None:
+        return segment_read
     try:
         batches = store.read_batches(generation, offset, end, max_bytes)
     except StorageError:
-        found = from_segment()
-        if found is None:
+        segment_read = from_segment()
+        if segment_read is None:
             raise
-        return found
+        return segment_read
     if batches:
         return SegmentRead(batches, batches[-1].next_offset)
     return from_segment() or SegmentRead([], offset)
@@ -421,8 +421,8 @@ def first_since(store: Store, generation: Generation, wall_ms: int) -> Offset | 
     """Return the offset of the first record in the compacted segment or the log that was appended at `wall_ms` or
     later, or None if there is none on disk. Raises StorageError.
     """
-    found = _in_segment(store, generation, wall_ms)
-    return store.offset_at(generation, wall_ms) if found is None else found
+    first_offset = _in_segment(store, generation, wall_ms)
+    return store.offset_at(generation, wall_ms) if first_offset is None else first_offset
 
 
 def _in_segment(store: Store, generation: Generation, wall_ms: int) -> Offset | None:
@@ -434,7 +434,7 @@ def _in_segment(store: Store, generation: Generation, wall_ms: int) -> Offset | 
         return None
     low = segment.log_start
     high = segment.before
-    found = None
+    first_offset = None
     while low < high:
         middle = Offset((low + high) // 2)
         first = next(store.held(generation, record_key(middle), record_key(high)), None)
@@ -450,10 +450,10 @@ def _in_segment(store: Store, generation: Generation, wall_ms: int) -> Offset | 
             ) from error
         if is_late:
             high = middle
-            found = offset
+            first_offset = offset
         else:
             low = Offset(offset + 1)
-    return found
+    return first_offset
 
 
 def oldest_record(store: Store, generation: Generation, begin: Offset) -> Offset:

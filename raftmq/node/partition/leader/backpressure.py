@@ -84,9 +84,9 @@ class Backpressure:
         if not (limits.depth or limits.queue_groups):
             return None
         positions = self._positions
-        known = positions.queues(group_id) if limits.queue_groups else None
-        limited = apply_shared_limits(limits.queue_groups, partial(_is_idle_behind, known)) if known else ()
-        groups = rooms(known, limited, request.settled) if known else ()
+        queues = positions.queues(group_id) if limits.queue_groups else None
+        limited = apply_shared_limits(limits.queue_groups, partial(_is_idle_behind, queues)) if queues else ()
+        groups = rooms(queues, limited, request.settled) if queues else ()
         low = positions.lowest_unconsumed(group_id)
         kept_from = positions.kept_from(group_id, now)
         settled = sum(len(op.offsets) for op in request.settled)
@@ -96,10 +96,10 @@ class Backpressure:
 
     def behind(self, group_id: GroupId) -> NamedGroup | None:
         """Return the consumer group or work queue (queue group) that is furthest behind in a partition, if known."""
-        found = self._positions.furthest_behind(group_id)
-        if isinstance(found, str) or found is None:
-            return NamedGroup(CONSUMER_GROUP, found) if found else None
-        return NamedGroup(QUEUE_GROUP, self._name_of_queue(found) or str(found))
+        slowest = self._positions.furthest_behind(group_id)
+        if isinstance(slowest, str) or slowest is None:
+            return NamedGroup(CONSUMER_GROUP, slowest) if slowest else None
+        return NamedGroup(QUEUE_GROUP, self._name_of_queue(slowest) or str(slowest))
 
     @asynccontextmanager
     async def first_in_line(self, group: GroupId, until: Tick) -> AsyncIterator[BlockedProducers]:
@@ -126,12 +126,12 @@ class Backpressure:
 
         @cache
         def queue_names(topic_id: int) -> set[str]:
-            return {one.name for one in image.queue_groups_of(topic_id)}
+            return {queue_group.name for queue_group in image.queue_groups_of(topic_id)}
 
         for group, queue in list(self._logged_at):
-            if (found := image.partition(group)) is None:
+            if (topic_and_partition := image.partition(group)) is None:
                 self.overflows.forget(group)
-            elif not queue or queue in queue_names(found[0].topic_id):
+            elif not queue or queue in queue_names(topic_and_partition[0].topic_id):
                 continue
             del self._logged_at[group, queue]
             self.full.pop((group, queue), None)

@@ -301,10 +301,10 @@ class QueueGroupDepth:
             low = position(state, state.parked.offsets, state.delayed)
         else:
             low = Offset(next(state.idle(0, state.frontier, delayed=False), state.frontier))
-        there = measured(extents, low, end, in_flight, wall_ms)
+        in_log = measured(extents, low, end, in_flight, wall_ms)
         if self.values_only:
-            return Depth(records, self.value_bytes(extents, end), there.age_ms)
-        return Depth(records, there.bytes * min(records, there.records) // max(1, there.records), there.age_ms)
+            return Depth(records, self.value_bytes(extents, end), in_log.age_ms)
+        return Depth(records, in_log.bytes * min(records, in_log.records) // max(1, in_log.records), in_log.age_ms)
 
     def value_bytes(self, extents: Extents, end: int) -> int:
         """Return the total size of the record values in the backlog before offset `end`. Records that the work queue
@@ -380,7 +380,7 @@ def rooms(
     A new group is left out until the leader has registered it in the partition. For a limit that is enforced exactly,
     only the age is handled here, and ``queues.expiry_sweeper`` handles the rest.
     """
-    found: list[QueueGroupDepth] = []
+    depths: list[QueueGroupDepth] = []
     for group in groups:
         queue, limit = QueueId(group.id), group.settings.depth
         state = queues.groups.get(queue)
@@ -390,8 +390,8 @@ def rooms(
             acked = sum(len(settle.offsets) for settle in settles if settle.group == queue)
             leased = group.settings.depth_counts_leased
             values_only = bool(group.settings.max_value_bytes)
-            found.append(QueueGroupDepth(queue, group.name, limit, state, acked, leased, values_only))
-    return found
+            depths.append(QueueGroupDepth(queue, group.name, limit, state, acked, leased, values_only))
+    return depths
 
 
 def _drop_oldest_limit(limit: DepthLimit) -> DepthLimit:
@@ -473,11 +473,11 @@ class ConsumedPositions:
         """
         starts: dict[GroupId, tuple[Term, Offset]] = {}
         for group in groups:
-            found = self._find(group)
+            replica = self._find(group)
             done_below = self.done_below(group, now)
             # A candidate's announcement would count for the term that it may win, but new groups only query leaders.
-            if found is not None and found.is_leader and done_below is not None:
-                start = found.node.term, done_below
+            if replica is not None and replica.is_leader and done_below is not None:
+                start = replica.node.term, done_below
                 starts[group] = max(self._starts.get(group, start), start)
         self._starts = starts
         return starts
@@ -592,8 +592,8 @@ class ConsumedPositions:
         """Return the work queues (queue groups) of a partition, or None if it is not on this node or `group` is an
         internal Raft group.
         """
-        found = self._find(group)
-        machine = None if found is None else found.machine
+        replica = self._find(group)
+        machine = None if replica is None else replica.machine
         return machine.queues if isinstance(machine, PartitionMachine) else None
 
 

@@ -128,9 +128,11 @@ class SettledBatches:
         objection = self._machine.queues.objection(settled, stamp.log_tick)
         if objection:
             raise LeaseExpired(objection)
-        known = frozenset(key for op in settled for key in op.processed_keys if key and self._remembers(op.group, key))
-        if known:
-            raise AlreadyProcessed(known)
+        processed_keys = frozenset(
+            key for op in settled for key in op.processed_keys if key and self._remembers(op.group, key)
+        )
+        if processed_keys:
+            raise AlreadyProcessed(processed_keys)
         header = add_settles(batch.header_bytes, settled)
         return Proposal(VERDICTS_VERSION, batch.count, header, batch.payload, batch.crc, stamp)
 
@@ -438,9 +440,11 @@ class PartitionLeader(Leadership):
         self.flush(now, wall_ms)
         self.enlistments.void(end.producer_id)
         log_tick, stamped_ms = stamp = self.group.stamp(now, wall_ms)
-        known = self._overlay.producer(end.producer_id, log_tick)
+        producer = self._overlay.producer(end.producer_id, log_tick)
         is_demoted = self.mirror.is_demoted
-        if not needs_marker(known, end.epoch, is_new_epoch=end.is_new_epoch, number=end.number, is_demoted=is_demoted):
+        if not needs_marker(
+            producer, end.epoch, is_new_epoch=end.is_new_epoch, number=end.number, is_demoted=is_demoted
+        ):
             return False
         marker = transaction_end(
             end.producer_id, end.epoch, end.coordinator, stamped_ms, commit=end.commit, number=end.number

@@ -175,16 +175,16 @@ class AdaptiveTimeout:
 
     def _recompute(self, now: Tick) -> None:
         heartbeats = self._heartbeats
-        own = self._own.expected
-        heartbeats.lateness, heartbeats.loop_delay = own, self._any.expected
-        known = self._answers
+        own_lateness = self._own.expected
+        heartbeats.lateness, heartbeats.loop_delay = own_lateness, self._any.expected
+        previous_answers = self._answers
         self._answers = {}
         self._of = {}
         timeouts, delays = [], []  # of the nodes that are still heard
         for node in heartbeats.nodes:
-            answers = self._answers[node] = known.get(node) or HeartbeatAcks(self._new_lag())
+            answers = self._answers[node] = previous_answers.get(node) or HeartbeatAcks(self._new_lag())
             delay = heartbeats.peer(node).lateness
-            self._of[node] = self._timeout(max(own + delay, answers.lateness.expected))
+            self._of[node] = self._timeout(max(own_lateness + delay, answers.lateness.expected))
             if heartbeats.silence(node, now) <= self._most:
                 timeouts.append(self._of[node])
                 delays.append(delay)
@@ -192,7 +192,7 @@ class AdaptiveTimeout:
             slowest = min(len(timeouts), (len(self._of) + 1) // 2) - 1  # this node and the fastest half are a majority
             self._majority, others = sorted(timeouts)[slowest], sorted(delays)[slowest]
         else:
-            self._majority = self._timeout(own)
+            self._majority = self._timeout(own_lateness)
             others = 0
         self._quorum = max(self._majority, self._timeout(BURST * max(others, self._sustained.expected)))
         self.shortest = min([self._majority, *self._of.values()])

@@ -197,8 +197,8 @@ class NodeHeartbeats:
         """Return the heartbeat to send to `node` now."""
         peer = self._peers[node]
         peer.sequence += 1
-        known = peer.acked_version == peer.led.version
-        led = None if known else peer.led.for_holder_of(peer.acked_version if peer.takes_changes else 0)
+        is_acknowledged = peer.acked_version == peer.led.version
+        led = None if is_acknowledged else peer.led.for_holder_of(peer.acked_version if peer.takes_changes else 0)
         return NodeHeartbeat(
             peer.sequence,
             peer.led.version,
@@ -208,8 +208,8 @@ class NodeHeartbeats:
             self.is_leaving,
             self.downgrade_window_ms,
             self.lateness,
-            None if known else self.kafka_address,
-            () if known else self.listener_addresses,
+            None if is_acknowledged else self.kafka_address,
+            () if is_acknowledged else self.listener_addresses,
             self.is_backlogged,
             self.waiting_ms() + max(0, self.loop_delay - self.lateness),
         )
@@ -333,8 +333,8 @@ class NodeHeartbeats:
         if beat.wall_ms:
             peer.wall_offset = beat.wall_ms - peer.heard
         changed: list[tuple[GroupId, Term]] = []
-        if beat.led is not None and (found := differences(beat.led, peer.held, peer.held_version)) is not None:
-            changed, lost = found
+        if beat.led is not None and (changes := differences(beat.led, peer.held, peer.held_version)) is not None:
+            changed, lost = changes
             if lost:
                 self._shaken(sender.node, lost)
             for group in lost:

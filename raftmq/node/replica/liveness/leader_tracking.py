@@ -287,10 +287,14 @@ class LeaderTable:
     def learn(self, notice: LeaderNotice) -> None:
         """Store a leader announcement unless a newer one is known. Each term has one leader process, which numbers its
         announcements."""
-        known = self.known.get(notice.group)
-        if known is not None and known.term > notice.term:
+        previous = self.known.get(notice.group)
+        if previous is not None and previous.term > notice.term:
             return
-        if known is not None and known.term == notice.term and (not notice.in_sync or known.sequence > notice.sequence):
+        if (
+            previous is not None
+            and previous.term == notice.term
+            and (not notice.in_sync or previous.sequence > notice.sequence)
+        ):
             return
         self.known[notice.group] = notice
         self.news += 1
@@ -392,8 +396,8 @@ class ElectionLimiter:
 
     def forget(self, group_id: GroupId) -> None:
         """Forget a removed Raft group."""
-        for known in (self._new, self._first_word, self._waiting, self._cut_off, self._standing):
-            known.pop(group_id, None)
+        for table in (self._new, self._first_word, self._waiting, self._cut_off, self._standing):
+            table.pop(group_id, None)
 
     @property
     def has_waiting(self) -> bool:

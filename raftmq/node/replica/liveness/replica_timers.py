@@ -159,10 +159,10 @@ class ReplicaTimers:
 
     def _due(self, now: Tick) -> list[Replica]:
         """Return the replicas whose deadline has passed, each once."""
-        found: list[Replica] = []
+        replicas: list[Replica] = []
         while self._heap and self._heap[0][0] <= now:
             at, group_id = heappop(self._heap)
             if self._scheduled.get(group_id) == at and group_id in self._hosted:
                 del self._scheduled[group_id]
-                found.append(self._hosted[group_id])
-        return found
+                replicas.append(self._hosted[group_id])
+        return replicas

@@ -134,7 +134,7 @@ class Copies:
                     group=replica.id, first_index=index, next_index=run.stop, set_aside=set_aside
                 )
                 response = await FETCH_COPIES.call(partial(self._forward, node), request, CALL_TIMEOUT_MS)
-                copies += [decode(each.row, each.payload) for each in response.entries]
+                copies += [decode(entry.row, entry.payload) for entry in response.entries]
                 committed = response.commit_index if index == run.start else min(committed, response.commit_index)
                 index = max(index + 1, response.next_index)
                 has_set_aside = response.has_set_aside

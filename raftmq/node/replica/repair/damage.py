@@ -69,10 +69,10 @@ class DamageLog:
 
     def add(self, file: DamagedFile) -> DamagedFile:
         """Record `file` unless it is known, and return the record."""
-        known = self._files.setdefault((file.generation, file.number), file)
-        if known is file:
+        existing_file = self._files.setdefault((file.generation, file.number), file)
+        if existing_file is file:
             self.on_found()
-        return known
+        return existing_file
 
     def remove(self, file: DamagedFile) -> None:
         self._files.pop((file.generation, file.number), None)
@@ -82,7 +82,7 @@ class DamageLog:
 
         While it may, those entries must not count as lost, neither here nor for a replica that asks for a copy.
         """
-        episodes = {log: each for log, each in self._read_errors.items() if now - each.latest < READ_ERRORS_S}
+        episodes = {log: errors for log, errors in self._read_errors.items() if now - errors.latest < READ_ERRORS_S}
         first = episodes[generation].first if generation in episodes else now
         episodes[generation] = _Episode(first, now)
         self._read_errors = episodes
@@ -101,7 +101,7 @@ class DamageLog:
             except SegmentDamaged as damage:
                 if (file := self._files.get((generation, damage.number))) is None or not file.stand_ins:
                     raise
-                for entry in (each for each in file.stand_ins if each.index >= first):
+                for entry in (stand_in for stand_in in file.stand_ins if stand_in.index >= first):
                     # The file before may have been unreadable too, when they were made.
                     term = max(entry.term, last.term)
                     stamps = max(entry.log_tick, last.log_tick), max(entry.wall_ms, last.wall_ms)

@@ -145,7 +145,7 @@ class FileRepair:
         is_next = remains.before is not None  # Otherwise the file before it goes first.
         if permission_to_replace(run, give_up) and has_placeholders and is_next:
             await self._store_state(replica)
-            remains.entries.update((each.index, each) for each in placeholders())
+            remains.entries.update((entry.index, entry) for entry in placeholders())
             assert not remains.missing()
             return run.readable
         _note_failure(file, run, search)
@@ -218,8 +218,8 @@ def _stand_ins(placeholders: list[LogEntry], offsets: range) -> list[LogEntry]:
     their records, which matters if the file is put back."""
     spans = [offsets, *[range(offsets.stop, offsets.stop)] * (len(placeholders) - 1)]
     return [
-        placeholder(each.index, each.term, span, each.log_tick, each.wall_ms)
-        for each, span in zip(placeholders, spans, strict=True)
+        placeholder(entry.index, entry.term, span, entry.log_tick, entry.wall_ms)
+        for entry, span in zip(placeholders, spans, strict=True)
     ]
 
 

@@ -121,7 +121,7 @@ class Repairer:
             self._replicas.touch(replica.id)
             return
         elif replica.status is not ReplicaStatus.DAMAGED or not all(
-            each.stand_ins for each in self._damage.files_of(replica)
+            other.stand_ins for other in self._damage.files_of(replica)
         ):
             return
         reason = replica.halt_reason
@@ -163,8 +163,8 @@ class Repairer:
     def _files_in_turn(self, group: int, first_of: Callable[..., DamagedFile]) -> Iterator[DamagedFile]:
         """Yield each damaged file of a group once, including those into which an attempt splits one meanwhile."""
         tried: set[DamagedFile] = set()
-        while files := [one for one in self._damage.files if one.group == group and one not in tried]:
-            tried.add(file := first_of(files, key=lambda one: one.offsets.start))
+        while files := [file for file in self._damage.files if file.group == group and file not in tried]:
+            tried.add(file := first_of(files, key=lambda file: file.offsets.start))
             yield file
 
     def _to(self, node: NodeId) -> Callable[..., Awaitable[bytes]]:
@@ -271,5 +271,5 @@ class Repairer:
         return repair_pb2.AskToRebuildResponse(term=consent.term, stored_bytes=consent.stored_bytes)
 
 
-def _overlap(one: range, other: range) -> bool:
-    return max(one.start, other.start) < min(one.stop, other.stop)
+def _overlap(first: range, other: range) -> bool:
+    return max(first.start, other.start) < min(first.stop, other.stop)

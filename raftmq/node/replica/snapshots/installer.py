@@ -51,8 +51,8 @@ class SnapshotInstaller:
         if leader is None or replica.id in self._fetching or not self._has_room(replica.id):
             return
         self._fetching.add(replica.id)
-        known = self._snapshots.get(replica.id)
-        from_index = LogIndex(0) if known is None else known.next_index
+        incoming = self._snapshots.get(replica.id)
+        from_index = LogIndex(0) if incoming is None else incoming.next_index
         self._fetch(SnapshotFetch(replica.id, leader.node, from_index))
 
     def take(self, group_id: GroupId, part: SnapshotPart, written: Callable[[], None]) -> bool:
@@ -67,11 +67,11 @@ class SnapshotInstaller:
             return True
         if isinstance(part, SnapshotHead) and not replica.node.wants_snapshot(part.meta):
             return True  # it has caught up, or the source is behind
-        known = self._snapshots.get(group_id)
+        incoming = self._snapshots.get(group_id)
         if (
             isinstance(part, SnapshotHead)
-            and known
-            and not known.continues(part)
+            and incoming
+            and not incoming.continues(part)
             and part.first_index > part.raft_start
         ):
             self._discard(replica)
@@ -119,14 +119,16 @@ class SnapshotInstaller:
             self._owner.write(replica.set_installing(None))
 
     def _expecting(self, replica: Replica, part: SnapshotPart) -> IncomingSnapshot[StateMachine]:
-        known = self._snapshots.get(replica.id)
+        incoming = self._snapshots.get(replica.id)
         if isinstance(part, SnapshotHead):
-            if known is not None and known.continues(part):
-                return known
+            if incoming is not None and incoming.continues(part):
+                return incoming
             self._discard(replica)
             create_machine = partial(self._owner.create_machine, replica.id, replica.row.kind)
-            known = self._snapshots[replica.id] = IncomingSnapshot(self._owner.new_generation(), part, create_machine)
-            self._owner.write(replica.set_installing(known.generation))
-        if known is None:
+            incoming = self._snapshots[replica.id] = IncomingSnapshot(
+                self._owner.new_generation(), part, create_machine
+            )
+            self._owner.write(replica.set_installing(incoming.generation))
+        if incoming is None:
             raise CorruptEntry("the first part of a snapshot must be its header")
-        return known
+        return incoming

@@ -81,13 +81,13 @@ class ParityFiles:
             return {}
 
     def _list_sizes(self) -> dict[str, int]:
-        found: dict[str, int] = {}
+        sizes: dict[str, int] = {}
         with os.scandir(self._database) as entries:
             for entry in entries:
                 if _PROTECTED.fullmatch(entry.name):
                     with suppress(FileNotFoundError):
-                        found[entry.name] = entry.stat().st_size
-        return dict(sorted(found.items(), key=lambda item: item[1]))
+                        sizes[entry.name] = entry.stat().st_size
+        return dict(sorted(sizes.items(), key=lambda item: item[1]))
 
     def modified_ns(self) -> int:
         """Return when a file was last added or removed, or 0 if that is unknown."""
@@ -133,8 +133,8 @@ class ParityFiles:
             for name in unused:
                 self._parity_of(name).unlink(missing_ok=True)
                 self._covered.pop(name, None)
-                for known in (self._repaired, self._beyond_repair, self._unreadable):
-                    known.discard(name)
+                for files in (self._repaired, self._beyond_repair, self._unreadable):
+                    files.discard(name)
             return bool(unused)
 
     # -- repairing ---------------------------------------------------------------------------------------------------
@@ -258,22 +258,22 @@ class ParityFiles:
         Parity is never computed from pages that are known to be damaged, which would make the damage look correct.
         """
         begin = number * STRIPE_BYTES
-        known = self._read_parity(name, number, parity)
-        if known is None and not updates:
+        stripe_parity = self._read_parity(name, number, parity)
+        if stripe_parity is None and not updates:
             return _stripe_size(data, number)
-        found = _read_stripe(data, number)
-        if known is not None and codec.would_erase(found, known):
-            known = None
-        rebuilt, lost_pages = ({}, 0) if known is None else codec.repair(found, known)
+        stored_stripe = _read_stripe(data, number)
+        if stripe_parity is not None and codec.would_erase(stored_stripe, stripe_parity):
+            stripe_parity = None
+        rebuilt, lost_pages = ({}, 0) if stripe_parity is None else codec.repair(stored_stripe, stripe_parity)
         if rebuilt:
             self._write(self._database / name, {begin + at: page for at, page in rebuilt.items()})
-        if (stripe := found.overwrite(rebuilt).whole) is None:
+        if (stripe := stored_stripe.overwrite(rebuilt).whole) is None:
             raise self._report_unreadable(name, self._database / name)
-        if known is not None and known.is_intact:
+        if stripe_parity is not None and stripe_parity.is_intact:
             if lost_pages and name not in self._beyond_repair:
                 self._beyond_repair.add(name)
                 _log.error("a database file is damaged beyond its parity", file=name, at=begin, pages=lost_pages)
-            if lost_pages or len(stripe) <= known.length:
+            if lost_pages or len(stripe) <= stripe_parity.length:
                 return len(stripe)
         if updates and stripe:
             if free_bytes(self._database) < FREE_BYTES_MIN:
@@ -301,10 +301,14 @@ class ParityFiles:
         """Yield each stripe as a repair would leave it, and whether that changed it. This writes nothing."""
         with (self._database / name).open("rb") as data, self._parity_of(name).open("rb") as parity:
             for number in count():
-                found = _read_stripe(data.fileno(), number)
-                known = self._read_parity(name, number, parity.fileno())
-                rebuilt = {} if known is None or codec.would_erase(found, known) else codec.repair(found, known).rebuilt
-                if (stripe := found.overwrite(rebuilt).whole) is None:
+                stored_stripe = _read_stripe(data.fileno(), number)
+                stripe_parity = self._read_parity(name, number, parity.fileno())
+                rebuilt = (
+                    {}
+                    if stripe_parity is None or codec.would_erase(stored_stripe, stripe_parity)
+                    else codec.repair(stored_stripe, stripe_parity).rebuilt
+                )
+                if (stripe := stored_stripe.overwrite(rebuilt).whole) is None:
                     raise self._report_unreadable(name, self._database / name)
                 yield stripe, bool(rebuilt)
                 if len(stripe) < STRIPE_BYTES:

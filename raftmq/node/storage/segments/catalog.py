@@ -165,11 +165,11 @@ class Catalog:
 
     def unlisted(self, names: Iterable[str]) -> list[str]:
         """Return the segment files among `names` that no log holds. A log whose list is damaged keeps all its files."""
-        found: dict[Generation, set[int]] = {}
+        numbers_by_generation: dict[Generation, set[int]] = {}
         for name in filter(None, map(_NAME.fullmatch, names)):
-            found.setdefault(Generation(int(name[1])), set()).add(int(name[2], 16))
+            numbers_by_generation.setdefault(Generation(int(name[1])), set()).add(int(name[2], 16))
         unlisted = []
-        for generation, numbers in found.items():
+        for generation, numbers in numbers_by_generation.items():
             with suppress(StorageError):
                 numbers.difference_update([segment.number for segment in self.get(generation)])
                 unlisted += [file_name(generation, number) for number in numbers]

@@ -66,8 +66,8 @@ def encode_append(
     parts = list[bytes]()
     position = length
     for group in _grouped(entries, block_bytes):
-        rows = b"".join([each.row for each in group])
-        payloads = [each.payload for each in group]
+        rows = b"".join([entry.row for entry in group])
+        payloads = [entry.payload for entry in group]
         last = group[-1]
         size = sum(map(len, payloads))
         blocks.append(Block(position, len(rows), size, crc32c(rows), last.index + 1, last.next_offset, last.wall_ms))

@@ -108,10 +108,10 @@ class _Writer:
 
     def write(self, parts: Sequence[bytes]) -> None:
         for first in range(0, len(parts), _PARTS_MAX):
-            some = parts[first : first + _PARTS_MAX]
-            written = os.writev(self._descriptor, some)
-            if written < sum(map(len, some)):
-                rest = memoryview(b"".join(some))[written:]
+            batch = parts[first : first + _PARTS_MAX]
+            written = os.writev(self._descriptor, batch)
+            if written < sum(map(len, batch)):
+                rest = memoryview(b"".join(batch))[written:]
                 while rest:
                     rest = rest[os.write(self._descriptor, rest) :]
 

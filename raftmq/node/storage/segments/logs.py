@@ -54,13 +54,13 @@ class SegmentedLogs:
             if first >= tail_start or first > last:
                 with self._reading_tail(generation, segments):
                     return self._tails.read_entries(generation, first, last, max_bytes)
-            found = self.reader.entries(generation, segments, first, last, max_bytes)
-            left = max_bytes - sum(entry.size for entry in found)
-            if found[-1].index + 1 == tail_start <= last and left > 0:
+            entries = self.reader.entries(generation, segments, first, last, max_bytes)
+            left = max_bytes - sum(entry.size for entry in entries)
+            if entries[-1].index + 1 == tail_start <= last and left > 0:
                 with self._reading_tail(generation, segments):
                     more = self._tails.read_entries(generation, tail_start, last, left)
-                found += more if more[0].size <= left else []
-            return list(checked(generation, first, found))
+                entries += more if more[0].size <= left else []
+            return list(checked(generation, first, entries))
 
         return self._consistently(generation, read)
 
@@ -69,21 +69,21 @@ class SegmentedLogs:
             if not segments or offset >= min(end, tail_start := Offset(segments[-1].next_offset)):
                 with self._reading_tail(generation, segments):
                     return self._tails.read_batches(generation, offset, end, max_bytes)
-            found = self.reader.batches(generation, segments, offset, end, max_bytes)
-            left = max_bytes - sum(map(_size, found))
-            if found and found[-1].next_offset == tail_start and left > 0:
+            batches = self.reader.batches(generation, segments, offset, end, max_bytes)
+            left = max_bytes - sum(map(_size, batches))
+            if batches and batches[-1].next_offset == tail_start and left > 0:
                 with self._reading_tail(generation, segments):
                     more = self._tails.read_batches(generation, tail_start, end, left)
-                found += more if more and _size(more[0]) <= left else []
-            return found
+                batches += more if more and _size(more[0]) <= left else []
+            return batches
 
         return self._consistently(generation, read)
 
     def offset_at(self, generation: Generation, wall_ms: int) -> Offset | None:
         def read(segments: Segments) -> Offset | None:
-            found = self.reader.offset_at(generation, segments, wall_ms)
-            if found is not None:
-                return found
+            offset = self.reader.offset_at(generation, segments, wall_ms)
+            if offset is not None:
+                return offset
             with self._reading_tail(generation, segments):
                 return self._tails.offset_at(generation, wall_ms)
 

@@ -98,10 +98,10 @@ class Mover:
             known_bytes = self._tail_bytes.pop(generation, 0)
         left_bytes = max(known_bytes, self._sizes.move_bytes_min)
         try:
-            if (found := self._read(generation)) is None:
+            if (result := self._read(generation)) is None:
                 left_bytes = 0  # The background verification finds the damage, and has the replica rebuilt.
                 return False
-            entries, extended, is_partial = found
+            entries, extended, is_partial = result
             size = sum(entry.size for entry in entries)
             if not entries or (size < self._sizes.move_bytes_min and not is_partial):
                 left_bytes = size
@@ -182,11 +182,11 @@ class Mover:
             if may_have_orphans:
                 # A repair that ends after the names were read has listed its files, and one that runs looks again.
                 # A direct write holds the lock from before it creates a file until it has listed it.
-                found = self._files.names()
+                file_names = self._files.names()
                 with self._store.write_lock:
                     is_rewriting = pending.is_rewriting
                 if not is_rewriting:
-                    names = sorted({*names, *self._store.catalog.unlisted(found)})
+                    names = sorted({*names, *self._store.catalog.unlisted(file_names)})
             if names:
                 self._database.sync_log()
                 yield Step.UNLISTED

@@ -107,12 +107,12 @@ def _unreadable(generation: Generation, segment: Segment, error: Exception) -> S
 
 
 @contextmanager
-def _ending_at_damage(found: Sized) -> Iterator[None]:
+def _ending_at_damage(collected: Sized) -> Iterator[None]:
     """Let damage end a read that has found something, so that it costs only the damaged entries."""
     try:
         yield
     except SegmentDamaged:
-        if not found:
+        if not collected:
             raise
 
 
@@ -133,40 +133,40 @@ class SegmentReader:
 
     def headers(self, generation: Generation, segments: Segments, first: int) -> Iterator[LogEntry]:
         """Yield the entries from index `first` on, without their payloads."""
-        for window, stored in self._walk(generation, segments, lambda each: each.next_index > first, first, 0):
+        for window, stored in self._walk(generation, segments, lambda segment: segment.next_index > first, first, 0):
             yield window.entry(stored, has_payload=False)
 
     def entries(
         self, generation: Generation, segments: Segments, first: int, last: int, max_bytes: int
     ) -> list[LogEntry]:
         """Return the entries from `first` to `last` that fit `max_bytes`, but at least one."""
-        found: list[LogEntry] = []
+        entries: list[LogEntry] = []
         ahead = max_bytes if last > first else 0
-        walk = self._walk(generation, segments, lambda each: each.next_index > first, first, ahead)
-        with _ending_at_damage(found):
+        walk = self._walk(generation, segments, lambda segment: segment.next_index > first, first, ahead)
+        with _ending_at_damage(entries):
             for window, stored in walk:
                 max_bytes -= len(stored.row) + stored.payload_bytes
-                if max_bytes < 0 and found:
+                if max_bytes < 0 and entries:
                     break
-                found.append(window.entry(stored, has_payload=True))
+                entries.append(window.entry(stored, has_payload=True))
                 if stored.log_index >= last:
                     break
-        if not found:
+        if not entries:
             raise StorageError(f"no segment file holds entry {first} of a log (storage generation {generation})")
-        return found
+        return entries
 
     def batches(
         self, generation: Generation, segments: Segments, offset: int, end: int, max_bytes: int
     ) -> list[BatchRow]:
         """Return the batches from the one that holds `offset` on, as long as they end by `end` and fit `max_bytes`.
         The first one need not fit."""
-        found: list[BatchRow] = []
+        batches: list[BatchRow] = []
         # `offset` advances with the read, so that blocks which hold only commands are passed over.
-        blocks = self._blocks(generation, segments, lambda each: each.next_offset > offset)
-        with _ending_at_damage(found):
+        blocks = self._blocks(generation, segments, lambda segment: segment.next_offset > offset)
+        with _ending_at_damage(batches):
             for window, block in blocks:
                 # The first block may begin with batches that are skipped.
-                window.ahead = _with_rows(max_bytes if found else max_bytes + self._block_bytes)
+                window.ahead = _with_rows(max_bytes if batches else max_bytes + self._block_bytes)
                 indexes = range(window.segment.first_index, window.segment.next_index)
                 for fields, header, position in split_fields(block, window.rows(block)):
                     version, index, term, base_offset, count, wall_ms, _, size, crc = fields
@@ -179,14 +179,14 @@ class SegmentReader:
                         )
                     offset = base_offset + count
                     max_bytes -= len(header) + size
-                    if offset > end or (max_bytes < 0 and found):
-                        return found
+                    if offset > end or (max_bytes < 0 and batches):
+                        return batches
                     payload = window.payload(position, size, crc)
                     batch = BatchRow(base_offset, count, index, term, wall_ms, header, payload)
-                    found.append(batch.with_gaps() if version == MIRRORED_VERSION else batch)
+                    batches.append(batch.with_gaps() if version == MIRRORED_VERSION else batch)
                     if offset == end:
-                        return found
-        return found
+                        return batches
+        return batches
 
     def offset_at(self, generation: Generation, segments: Segments, wall_ms: int) -> Offset | None:
         """Return the base offset of the first batch appended at or after `wall_ms`, or None if there is none.
@@ -194,7 +194,7 @@ class SegmentReader:
         Times never decrease along a log, and every entry has the offset of the next record. So the first entry of any
         kind that is new enough gives the result.
         """
-        for window, stored in self._walk(generation, segments, lambda each: each.last_wall_ms >= wall_ms, 0, 0):
+        for window, stored in self._walk(generation, segments, lambda segment: segment.last_wall_ms >= wall_ms, 0, 0):
             entry = window.entry(stored, has_payload=False)
             if entry.wall_ms >= wall_ms:
                 return entry.base_offset if entry.base_offset < segments[-1].next_offset else None

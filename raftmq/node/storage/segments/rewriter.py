@@ -44,7 +44,7 @@ class Rewriter:
     def examine(self, generation: Generation, number: int) -> Remains | None:
         """Return what is left of a segment file, or None if the log no longer has that file."""
         store = self._store
-        segment = next((each for each in store.catalog.get(generation) if each.number == number), None)
+        segment = next((segment for segment in store.catalog.get(generation) if segment.number == number), None)
         if segment is None:
             return None
         before = self._header(generation, segment.first_index - 1)
@@ -129,12 +129,12 @@ class Rewriter:
         old = remains.segment
         with store.write_lock, store.catalog.lock:
             segments = store.catalog.get(generation)
-            at = next((at for at, each in enumerate(segments) if each.number == old.number), None)
+            at = next((at for at, segment in enumerate(segments) if segment.number == old.number), None)
             if at is None or segments[at]._replace(first_index=old.first_index, first_offset=old.first_offset) != old:
                 return False
             start = TrimPoint(LogIndex(segments[at].first_index), Offset(segments[at].first_offset), 0)
             pieces = trimmed(pieces, start).kept
-            store.database.write([delete_row(generation, old), *(put_row(generation, each) for each in pieces)])
+            store.database.write([delete_row(generation, old), *(put_row(generation, piece) for piece in pieces)])
             store.catalog.logs[generation] = (*segments[:at], *pieces, *segments[at + 1 :])
             store.pending.cancel_move(generation)
         return True

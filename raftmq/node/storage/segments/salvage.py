@@ -122,23 +122,23 @@ class Remains:
         a term that the catalog lacks.
         """
         offsets = self.offsets(missing)
-        known = self._before(missing.start) or Anchor()
-        known = replace(known, offset=Offset(offsets.start))
+        anchor = self._before(missing.start) or Anchor()
+        anchor = replace(anchor, offset=Offset(offsets.start))
         floors = []
         for index in missing:
             header = self.headers.get(index)
-            floors.append((known.offset, known := known if header is None else Anchor.after(header)))
+            floors.append((anchor.offset, anchor := anchor if header is None else Anchor.after(header)))
         end = offsets.stop
         after = self._after(missing[-1])
         made = list[LogEntry]()
-        for index, (floor, known) in zip(reversed(missing), reversed(floors), strict=True):
+        for index, (floor, anchor) in zip(reversed(missing), reversed(floors), strict=True):
             header = self.headers.get(index)
             begin = max(floor, end - GAP_MAX) if header is None else header.base_offset
             # Every term begins with a no-op.
             continues_term = after is not None and (after.kind is not EntryKind.NOOP or after.is_placeholder)
-            guess = after.term if after and continues_term and header is None else Term(max(1, known.term))
+            guess = after.term if after and continues_term and header is None else Term(max(1, anchor.term))
             term = self.segment.term_at(index) or term_at(index) or guess
-            stamps = applied if after is None and end == applied.offset and header is None else known
+            stamps = applied if after is None and end == applied.offset and header is None else anchor
             made.append(after := placeholder(index, term, range(begin, end), stamps.log_tick, stamps.wall_ms))
             end = begin
         return made[::-1]

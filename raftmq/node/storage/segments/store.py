@@ -76,8 +76,8 @@ class SegmentedStore(WritableLogs):
             case TruncateFrom(generation):
                 pass
             case DropReplica(_, generation):
-                for known in (pending.starts, self.database.tail_sizes.of, self.catalog.logs):
-                    known.pop(generation, None)
+                for table in (pending.starts, self.database.tail_sizes.of, self.catalog.logs):
+                    table.pop(generation, None)
             case _:
                 return
         pending.cancel_move(generation)
@@ -139,7 +139,7 @@ class _Batch:
                 self._change(generation, truncated(self._segments(generation), op))
             case DropReplica(_, generation):
                 try:
-                    self.garbage += [file_name(generation, each.number) for each in self._segments(generation)]
+                    self.garbage += [file_name(generation, segment.number) for segment in self._segments(generation)]
                 except StorageError:
                     self.leaves_orphans = True  # A replica with a damaged catalog is dropped after its rebuild.
                 self.logs[generation] = ()
@@ -151,6 +151,6 @@ class _Batch:
     def _change(self, generation: Generation, change: Change) -> None:
         if change.changed or change.removed:
             self.logs[generation] = change.kept
-            self.ops += [put_row(generation, each) for each in change.changed]
-            self.ops += [delete_row(generation, each) for each in change.removed]
-            self.garbage += [file_name(generation, each.number) for each in change.removed]
+            self.ops += [put_row(generation, segment) for segment in change.changed]
+            self.ops += [delete_row(generation, segment) for segment in change.removed]
+            self.garbage += [file_name(generation, segment.number) for segment in change.removed]

@@ -78,12 +78,12 @@ def status_in(headers: Headers) -> WireStatus:
             message = f"a proxy or another server answered with HTTP status {headers[':status'][:3]}"
             return WireStatus(_CODES_OF_HTTP.get(headers[":status"], "UNKNOWN"), message, ())
         return WireStatus("UNAVAILABLE", "the response ended without a gRPC status", ())
-    found: list[Trailer] = []
+    trailers: list[Trailer] = []
     for name, value in headers.items():
         with suppress(binascii.Error, ValueError):
-            found.append((name, base64.b64decode(value + "==") if name.endswith("-bin") else value))
+            trailers.append((name, base64.b64decode(value + "==") if name.endswith("-bin") else value))
     return WireStatus(
-        _CODES.get(headers["grpc-status"], "UNKNOWN"), unquote(headers.get("grpc-message", "")), tuple(found)
+        _CODES.get(headers["grpc-status"], "UNKNOWN"), unquote(headers.get("grpc-message", "")), tuple(trailers)
     )
 
 
@@ -101,8 +101,8 @@ class Unpacker:
 
     def unpack(self, block: bytes) -> Headers:
         """Decode a header block. Raises hpack.HPACKError."""
-        if (known := self._known.get(block)) is not None:
-            return known
+        if (cached_headers := self._known.get(block)) is not None:
+            return cached_headers
         table = self._decoder.header_table
         before = table.maxsize, bool(table.dynamic_entries)
         pairs = self._decoder.decode(block, raw=True)

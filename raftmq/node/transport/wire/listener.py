@@ -52,8 +52,8 @@ class Port:
         except OSError as error:  # report an unknown name as an unavailable address
             number = errno.EADDRNOTAVAIL if isinstance(error, socket.gaierror) else error.errno or errno.EADDRINUSE
             raise OSError(number, f"cannot listen on {address}: {os.strerror(number)}") from None
-        for each in self._listeners:
-            self._accepting.spawn(self._accept(each))
+        for listener in self._listeners:
+            self._accepting.spawn(self._accept(listener))
         return int(self._listeners[0].getsockname()[1])
 
     def spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
