@@ -65,8 +65,8 @@ class AccessRules:
             return True
         asked = to_rule(AccessRule(user, resource, name, [operation]))
         rules = with_rules({}, [to_rule(rule) for rule in self.rules])
-        found = rights(rules, user, asked.resource, "" if resource == "cluster" else name)
-        return bool(found & asked.allow)
+        granted = rights(rules, user, asked.resource, "" if resource == "cluster" else name)
+        return bool(granted & asked.allow)
 
 
 @dataclass(frozen=True, slots=True)
@@ -110,11 +110,11 @@ class RuleAdmin(ClientPart):
 
     async def _change(self, method: AnyMethod, rules: Iterable[AccessRule], timeout_ms: int) -> tuple[AccessRule, ...]:
         wanted = [rule_to_proto(to_rule(rule)) for rule in rules]
-        found: list[AccessRule] = []
+        changed_rules: list[AccessRule] = []
         for start in range(0, len(wanted) or 1, REQUEST_MAX):
             request = method.request(rules=wanted[start : start + REQUEST_MAX])
-            found += _from_proto((await self._write(method, request, timeout_ms)).rules)
-        return tuple(found)
+            changed_rules += _from_proto((await self._write(method, request, timeout_ms)).rules)
+        return tuple(changed_rules)
 
     async def list_rules(self, user: str = "", *, timeout_ms: int = DEFAULT_TIMEOUT_MS) -> AccessRules:
         """Return all rules, or those that apply to `user`. Every user may list their own."""

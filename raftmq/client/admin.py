@@ -44,10 +44,10 @@ def _given(parameters: Mapping[str, Any], method: Callable[..., object]) -> dict
     arguments = {**parameters, **parameters["settings"]}
     for name in parameters["settings"]:
         if name not in names:
-            known = dict.fromkeys(
-                known for known in (*inspect.signature(method).parameters, *names) if known != "settings"
+            options = dict.fromkeys(
+                option for option in (*inspect.signature(method).parameters, *names) if option != "settings"
             )
-            raise unknown_option(name, method.__name__, known, _OPTION_SYNONYMS)
+            raise unknown_option(name, method.__name__, options, _OPTION_SYNONYMS)
     return {name: arguments[name] for name in names if arguments.get(name) is not None}
 
 
@@ -183,19 +183,19 @@ class Admin(RuleAdmin, VirtualHostAdmin):
         requests = [_creation(topic, validate_only, timeout_ms) for topic in wanted]
         results: list[admin_pb2.CreateTopicResult] = []
         for first in range(0, len(requests), TOPICS_AT_ONCE):
-            some = admin_pb2.CreateTopicsRequest(topics=requests[first : first + TOPICS_AT_ONCE])
-            results += (await self._write(rpc_methods.CREATE_TOPICS, some, timeout_ms)).results
+            request = admin_pb2.CreateTopicsRequest(topics=requests[first : first + TOPICS_AT_ONCE])
+            results += (await self._write(rpc_methods.CREATE_TOPICS, request, timeout_ms)).results
         await self._router.refresh_quietly()
-        found: list[TopicDescription] = []
+        descriptions: list[TopicDescription] = []
         for topic, result in zip(wanted, results, strict=True):
             error = grpc_status.from_message(result.error) if result.HasField("error") else None
             if error is not None and not (exist_ok and isinstance(error, AlreadyExists)):
                 error.metadata["topic"] = topic.name
                 raise error
-            found.append(
+            descriptions.append(
                 await self._router.metadata.topic(topic.name) if error else protobuf_conversion.topic(result.topic)
             )
-        return tuple(found)
+        return tuple(descriptions)
 
     async def alter_topic(
         self,
@@ -323,14 +323,14 @@ class Admin(RuleAdmin, VirtualHostAdmin):
 
         Raises UnknownTopic, UnknownPartition and InvalidArgument.
         """
-        found: list[ProducerDescription] = []
+        producers: list[ProducerDescription] = []
         request = checked(broker_pb2.DescribeProducersRequest)(
             topic=topic, partitions=partitions, producer_id=producer_id
         )
-        while limit is None or len(found) < limit:
-            request.page_size = PAGE if limit is None else min(PAGE, limit - len(found))
+        while limit is None or len(producers) < limit:
+            request.page_size = PAGE if limit is None else min(PAGE, limit - len(producers))
             response = await self._read(rpc_methods.DESCRIBE_PRODUCERS, request, timeout_ms)
-            found += [
+            producers += [
                 protobuf_conversion.producer(partition.partition, info)
                 for partition in response.partitions
                 for info in partition.producers
@@ -338,7 +338,7 @@ class Admin(RuleAdmin, VirtualHostAdmin):
             if not response.HasField("next"):
                 break
             request.after.CopyFrom(response.next)
-        return tuple(found)
+        return tuple(producers)
 
     # -- quotas
 

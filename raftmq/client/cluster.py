@@ -96,10 +96,20 @@ class _SurveyCollector:
     def survey(self, named: Iterable[int], silent: Mapping[int, str]) -> Survey:
         """Combine the responses, except those of removed nodes, which may still run with outdated metadata."""
         removed = set(newest(self.views).removed)
-        views = {node: said for node, said in sorted(self.views.items()) if node not in removed} or self.views
-        known = {*named, *(described.info.node_id for said in views.values() for described in said.nodes)}
-        known |= {link.node_id for said in views.values() if said.view is not None for link in said.view.links}
-        missing = {node: silent.get(node, "") for node in sorted(known - removed - views.keys())}
+        views = {
+            node: description for node, description in sorted(self.views.items()) if node not in removed
+        } or self.views
+        node_ids = {
+            *named,
+            *(described.info.node_id for description in views.values() for described in description.nodes),
+        }
+        node_ids |= {
+            link.node_id
+            for description in views.values()
+            if description.view is not None
+            for link in description.view.links
+        }
+        missing = {node: silent.get(node, "") for node in sorted(node_ids - removed - views.keys())}
         return Survey(views, missing, {node: self.replicas[node] for node in views} | dict.fromkeys(missing))
 
 
@@ -169,7 +179,7 @@ class Cluster(ClientPart):
         await asyncio.gather(*map(answers.ask, asked))
         if not answers.views:
             raise most_telling(Unavailable("no node is known"), *answers.errors)
-        nodes = [node.info for said in answers.views.values() for node in said.nodes]
+        nodes = [node.info for description in answers.views.values() for node in description.nodes]
         described = dict.fromkeys(map(metadata.described, nodes))
         await asyncio.gather(*(answers.ask(channel) for channel in described if channel not in asked))
         missing = answers.survey(named, {}).silent

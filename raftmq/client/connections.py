@@ -106,7 +106,7 @@ class Connections(ClientPart):
 
 
 def _connection(row: connections_pb2.Connection) -> ConnectionDescription:
-    consumers = tuple(from_message(ConsumerDescription, one) for one in row.consumers)
+    consumers = tuple(from_message(ConsumerDescription, consumer) for consumer in row.consumers)
     return from_message(
         ConnectionDescription, row, connected_ms=row.connected_for.ToMilliseconds(), consumers=consumers
     )

@@ -233,9 +233,9 @@ class Consumer:
         try:
             starts, ends = await self._bounds(topic)
         except UnknownTopic:
-            known = topic
+            previous_topic = topic
             topic = await self._router.metadata.topic(self.topic)
-            if topic.topic_id == known.topic_id:
+            if topic.topic_id == previous_topic.topic_id:
                 raise
             starts, ends = await self._bounds(topic)
         self._topic_id = topic.topic_id
@@ -313,8 +313,8 @@ class Consumer:
         high_watermarks = {partition: bounds.high_watermark for partition, bounds in offsets.items()}
         ends: Mapping[int, int]
         if isinstance(until, datetime):
-            found = await self._offsets(topic, partitions, until)
-            ends = {partition: _position_of(bounds) for partition, bounds in found.items()}
+            partition_offsets = await self._offsets(topic, partitions, until)
+            ends = {partition: _position_of(bounds) for partition, bounds in partition_offsets.items()}
         elif isinstance(until, int):
             ends = dict.fromkeys(partitions, until)
         else:

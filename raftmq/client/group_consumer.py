@@ -543,8 +543,8 @@ class GroupConsumer:
         self._taking, member_id = new, self._membership.member_id
         try:
             await self._commits.fetch(new)
-            known = {} if self._settings.commit == "none" else self._commits.committed
-            starts = await starting_offsets(self._router, self._settings, known, new, self._ends)
+            committed = {} if self._settings.commit == "none" else self._commits.committed
+            starts = await starting_offsets(self._router, self._settings, committed, new, self._ends)
             new = {key: new[key] for key in sorted(starts)}
             if self._settings.commit != "none" and self._membership.member_id == member_id:
                 # The starting offset is committed now, so that all members that read the partition later use the same

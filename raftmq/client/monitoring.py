@@ -146,8 +146,8 @@ class Monitoring(ClientPart):
         """Return the size of a topic, or None if it is unknown because a partition's leader did not respond."""
         request = monitoring_pb2.ListTopicActivityRequest(topics=[topic])
         response = await self._read(rpc_methods.LIST_TOPIC_ACTIVITY, request, TIMEOUT_MS)
-        whole = (one for one in response.topics if one.counted_partitions == one.partitions)
-        return next((TopicSize(one.stored_bytes, one.remote_bytes) for one in whole), None)
+        whole = (topic_size for topic_size in response.topics if topic_size.counted_partitions == topic_size.partitions)
+        return next((TopicSize(topic_size.stored_bytes, topic_size.remote_bytes) for topic_size in whole), None)
 
     async def trace_record(self, topic: str, partition: int, offset: int) -> RecordTrace:
         """Return a record's delivery history in all queues and consumer groups. Raises UnknownTopic, UnknownPartition
@@ -191,16 +191,16 @@ class Monitoring(ClientPart):
         response: monitoring_pb2.SearchRecordsResponse = await self._read(
             rpc_methods.SEARCH_RECORDS, request, TIMEOUT_MS
         )
-        records = tuple(_record(topic, found) for found in response.records)
+        records = tuple(_record(topic, match) for match in response.records)
         return SearchResult(records, response.searched, response.is_partial)
 
 
-def _record(topic: str, found: monitoring_pb2.FoundRecord) -> ConsumedRecord:
-    stored = found.record
-    record = found.record.record
+def _record(topic: str, match: monitoring_pb2.FoundRecord) -> ConsumedRecord:
+    stored = match.record
+    record = match.record.record
     return ConsumedRecord(
         topic=topic,
-        partition=found.partition,
+        partition=match.partition,
         offset=stored.offset,
         key=record.key if record.HasField("key") else None,
         value=record.value if record.HasField("value") else None,

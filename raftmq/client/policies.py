@@ -80,6 +80,8 @@ class Policies(ClientPart):
         request = checked(admin_pb2.ListPoliciesRequest)(vhost=vhost)
         response = await self._read(rpc_methods.LIST_POLICIES, request, timeout_ms)
         return tuple(
-            from_message(PolicyDescription, one, definition=json.loads(one.definition), operator=one.is_operator)
-            for one in response.policies
+            from_message(
+                PolicyDescription, policy, definition=json.loads(policy.definition), operator=policy.is_operator
+            )
+            for policy in response.policies
         )

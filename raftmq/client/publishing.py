@@ -172,7 +172,7 @@ class Request(Protocol):
 
 def header(record: Request, name: str) -> bytes | None:
     """Return the value of the first header with this name, or None if the record has none."""
-    return next((value for found, value in record.headers if found == name), None)
+    return next((value for header_name, value in record.headers if header_name == name), None)
 
 
 def reply_record(request: Request, value: bytes | None, headers: Headers) -> tuple[str, NewRecord]:

@@ -177,20 +177,20 @@ class QueueWorker:
         Other workers may already have the remaining messages. Those are released, because their lease may still be
         valid if it was extended for another message, or by the broker's clock.
         """
-        found: list[QueueMessage] = []
+        messages: list[QueueMessage] = []
         ready = self._ready
         lease = None
         lasts = False
-        while ready and len(found) < most:
+        while ready and len(messages) < most:
             message = ready.popleft()
             if message.delivery.lease is not lease:
                 lease = message.delivery.lease
                 lasts = lease.left_ms > 0
             if lasts and not (message._key_run and message._key_run.is_broken):
-                found.append(message)
+                messages.append(message)
             else:
                 self._release([message])
-        return found
+        return messages
 
     def _offer(self, message: QueueMessage) -> None:
         """Make a message available that was waiting for an earlier one with the same key."""
@@ -400,14 +400,14 @@ class QueueWorker:
                 count = max(1, min(self._wanted() // len(self._polls), self._demand.poll_max))
                 reserved = _Reservation(self, count)
                 try:
-                    found = await self._receive(partition, count, reserved)
+                    received = await self._receive(partition, count, reserved)
                 finally:
                     reserved.end()
-                if found < count:  # the partition has no more messages now
+                if received < count:  # the partition has no more messages now
                     self._has_none(partition)
-                while found < count and self._wanted() > 0:
+                while received < count and self._wanted() > 0:
                     count = max(1, self._wanted() // len(self._polls))
-                    found = await self._wait_at(partition, count)
+                    received = await self._wait_at(partition, count)
         except RaftmqError as error:
             self._error = error
         except Exception as error:  # noqa: BLE001 - a bug here must reach the program, which would wait forever
@@ -709,8 +709,8 @@ class _WorkerSource:
                 by_partition[message.partition].append(message)
             else:
                 message._key_run.acknowledge(message, _Acknowledgement(partial(report, [message])))
-        for partition, some in by_partition.items():
-            self._worker._settler(partition).ack_batch(some, report)
+        for partition, batch in by_partition.items():
+            self._worker._settler(partition).ack_batch(batch, report)
 
     def settled(self, messages: Sequence[QueueMessage]) -> None:
         # This is `QueueMessage.settled` for a whole batch, whose messages have left their key runs in `acknowledge`.

@@ -239,11 +239,15 @@ class Queues(ClientPart):
             raise unknown_option(name, "a queue group", QueueChanges.__annotations__, {}, prefix="settings.")
 
         async def attempt() -> QueueGroupDescription:
-            found = [known for known in await self.list_groups(topic, timeout_ms=timeout_ms) if known.group == group]
-            if not found:
+            matches = [
+                candidate
+                for candidate in await self.list_groups(topic, timeout_ms=timeout_ms)
+                if candidate.group == group
+            ]
+            if not matches:
                 raise UnknownQueueGroup(f"topic {topic} has no queue group {group!r}", field="group")
-            settings = replace(found[0].settings, **changes)
-            version = found[0].version
+            settings = replace(matches[0].settings, **changes)
+            version = matches[0].version
             return await self.set_group(topic, group, settings, expected_version=version, timeout_ms=timeout_ms)
 
         # Another client has altered the group, or the node that returned its settings had stale metadata.
@@ -277,7 +281,10 @@ class Queues(ClientPart):
         """
         request = checked(queue_pb2.DescribeGroupRequest)(topic=topic, group=group)
         response = await self._read(rpc_methods.DESCRIBE_GROUP, request, timeout_ms)
-        counts = sorted((from_message(QueueCounts, one) for one in response.partitions), key=lambda one: one.partition)
+        counts = sorted(
+            (from_message(QueueCounts, partition_counts) for partition_counts in response.partitions),
+            key=lambda partition_counts: partition_counts.partition,
+        )
         return _group(response.group), tuple(counts)
 
     # -- messages ----------------------------------------------------------------------------------------------------
@@ -440,14 +447,14 @@ class Queues(ClientPart):
         response = await self._write(rpc_methods.REDRIVE, request, timeout_ms + DEFAULT_TIMEOUT_MS)
         return tuple(
             Redriven(
-                found.partition,
-                found.matched,
-                found.redriven,
-                found.looping,
-                found.remaining,
-                grpc_status.from_message(found.error) if found.HasField("error") else None,
+                result.partition,
+                result.matched,
+                result.redriven,
+                result.looping,
+                result.remaining,
+                grpc_status.from_message(result.error) if result.HasField("error") else None,
             )
-            for found in sorted(response.partitions, key=lambda found: found.partition)
+            for result in sorted(response.partitions, key=lambda result: result.partition)
         )
 
     async def drop_parked(
@@ -483,12 +490,12 @@ class Queues(ClientPart):
         response = await self._write(rpc_methods.DROP_PARKED, request, timeout_ms)
         return tuple(
             Dropped(
-                found.partition,
-                found.matched,
-                found.dropped,
-                grpc_status.from_message(found.error) if found.HasField("error") else None,
+                result.partition,
+                result.matched,
+                result.dropped,
+                grpc_status.from_message(result.error) if result.HasField("error") else None,
             )
-            for found in sorted(response.partitions, key=lambda found: found.partition)
+            for result in sorted(response.partitions, key=lambda result: result.partition)
         )
 
     async def find_processed(
@@ -513,8 +520,8 @@ class Queues(ClientPart):
         )
         response = await self._read(rpc_methods.FIND_PROCESSED_KEYS, request, timeout_ms)
         return tuple(
-            ProcessedKey(keys[found.position], found.partition, found.offset, found.processed_at.ToMilliseconds())
-            for found in response.found
+            ProcessedKey(keys[entry.position], entry.partition, entry.offset, entry.processed_at.ToMilliseconds())
+            for entry in response.found
         )
 
     async def move_back(
@@ -578,7 +585,10 @@ class Queues(ClientPart):
         for sought in response.partitions:
             if sought.HasField("error"):
                 raise grpc_status.from_message(sought.error)
-        return {sought.partition: sought.offset for sought in sorted(response.partitions, key=lambda it: it.partition)}
+        return {
+            sought.partition: sought.offset
+            for sought in sorted(response.partitions, key=lambda counts: counts.partition)
+        }
 
     async def resume(
         self, topic: str, group: str, *, partitions: Sequence[int] = (), timeout_ms: int = DEFAULT_TIMEOUT_MS

@@ -207,9 +207,9 @@ class Table(Mapping[K, V]):
         partition does not respond, the next batch starts another attempt.
         """
         with suppress(RaftmqError):
-            while len(known := self._tombstones.copy()) >= TOMBSTONES_MAX:
+            while len(tombstones := self._tombstones.copy()) >= TOMBSTONES_MAX:
                 await self.caught_up()
-                self._tombstones = {key: new for key, new in self._tombstones.items() if known.get(key) is not new}
+                self._tombstones = {key: new for key, new in self._tombstones.items() if tombstones.get(key) is not new}
 
     def _apply(self, batch: ConsumedBatch) -> None:
         records = self._records
@@ -243,8 +243,8 @@ class Table(Mapping[K, V]):
         """Return whether the table has a newer record for this key from another partition. Within a partition, the
         later record is always newer.
         """
-        known = self._records.get(key)
-        newest = self._tombstones.get(key) if known is None else ConsumedRecord._make(known)
+        stored = self._records.get(key)
+        newest = self._tombstones.get(key) if stored is None else ConsumedRecord._make(stored)
         return (
             newest is not None
             and newest.partition != record.partition
@@ -309,7 +309,7 @@ class _Reader(Consumer):
         bounds = await list_offsets(
             self._router, self.topic, partitions, topic_id=self._topic_id, timeout_ms=timeout_ms
         )
-        return {partition: found.high_watermark for partition, found in bounds.items()}
+        return {partition: offsets.high_watermark for partition, offsets in bounds.items()}
 
     async def has_returned(self, ends: Mapping[int, int]) -> None:
         """Wait until all records before the offsets `ends` have been read and applied to the table."""

@@ -104,14 +104,14 @@ class Tracing:
     def links(self, records: Sequence[Received]) -> list[Link]:
         """Return links to the spans that sent `records`. Records that were sent in one span share a link."""
         nowhere = self.context.Context()
-        found: dict[int, Link] = {}
+        links: dict[int, Link] = {}
         for headers in dict.fromkeys(tuple(record.headers) for record in records):
-            if headers and len(found) < LINKS_MAX:
+            if headers and len(links) < LINKS_MAX:
                 carrier = {name: value.decode(errors="replace") for name, value in headers}
                 span = self.trace.get_current_span(self._propagate.extract(carrier, nowhere)).get_span_context()
                 if span.is_valid:
-                    found[span.span_id] = self.trace.Link(span)
-        return list(found.values())
+                    links[span.span_id] = self.trace.Link(span)
+        return list(links.values())
 
     # -- spans
 

@@ -117,14 +117,14 @@ class _NamedProxy:
         self._name = name
 
     def __getattr__(self, name: str) -> Any:
-        found = getattr(self._inner, name)
-        if not inspect.iscoroutinefunction(found):
-            return found
+        attribute = getattr(self._inner, name)
+        if not inspect.iscoroutinefunction(attribute):
+            return attribute
         method = f"{self._name}.{name}"
 
-        @wraps(found)
+        @wraps(attribute)
         def call(*args: Any, **kwargs: Any) -> Any:
-            work = found(*args, **kwargs)
+            work = attribute(*args, **kwargs)
             work.__qualname__ = f"client.{method}: call client.sync.{method}(...), or client.run(client.{method}(...));"
             return work
 

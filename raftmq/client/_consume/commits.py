@@ -257,8 +257,8 @@ async def starting_offsets(
         for number, offsets in bounds.items():
             latest = offsets.high_watermark
             if ends is not None:
-                known = ends.get(topic_id, {}).get(number, offsets.group_start_offset)
-                latest = latest if known is None else known
+                known_end = ends.get(topic_id, {}).get(number, offsets.group_start_offset)
+                latest = latest if known_end is None else known_end
             starts[topic, number] = offsets.group_start_offset if settings.start == "earliest" else latest
     if unled is not None and not starts:
         raise unled
@@ -377,11 +377,11 @@ class Commits:
         async with self._one:
             wanted = dict(offsets)
             if only_advances:
-                known = self.committed
+                committed = self.committed
                 wanted = {
                     key: offset
                     for key, offset in offsets.items()
-                    if known.get(key, -1) < offset or (known.get(key) == offset and key in beside)
+                    if committed.get(key, -1) < offset or (committed.get(key) == offset and key in beside)
                 }
             if not wanted:
                 return {}
@@ -430,8 +430,12 @@ class Commits:
             return
         request = groups_pb2.FetchOffsetsRequest(group=self._calls.group)
         response = await self._calls.call(rpc_methods.FETCH_OFFSETS, request, timeout_ms=AFTERWARDS_MS)
-        found = {(one.topic, one.partition): one.offset for one in response.offsets}
-        done = {one.key: one.settled for one in uncommitted if found.get(one.key, -1) == one.committed}
+        stored_offsets = {(stored.topic, stored.partition): stored.offset for stored in response.offsets}
+        done = {
+            pending.key: pending.settled
+            for pending in uncommitted
+            if stored_offsets.get(pending.key, -1) == pending.committed
+        }
         if done:
             topic_ids = {partition.key: partition.topic_id for partition in uncommitted}
             offsets = _to_commit(done, {}, topic_ids)
@@ -574,7 +578,7 @@ def _to_commit(
     offsets: Mapping[Partition, int], beside: Mapping[Partition, str], topic_ids: Assignment
 ) -> list[groups_pb2.OffsetToCommit]:
     """Convert the offsets to protobuf messages, sorted by partition. Raises InvalidArgument for an invalid offset."""
-    found: list[groups_pb2.OffsetToCommit] = []
+    entries: list[groups_pb2.OffsetToCommit] = []
     for (topic, number), offset in sorted(offsets.items()):
         text = beside.get((topic, number), "")
         topic_id = topic_ids.get((topic, number), 0)
@@ -582,10 +586,10 @@ def _to_commit(
             raise InvalidArgument(f"{topic}/{number} at {offset}: offsets cannot be negative", field="offsets")
         make = groups_pb2.OffsetToCommit
         try:
-            found.append(make(topic=topic, partition=number, offset=offset, metadata=text, topic_id=topic_id))
+            entries.append(make(topic=topic, partition=number, offset=offset, metadata=text, topic_id=topic_id))
         except (TypeError, ValueError) as error:
             raise InvalidArgument(f"{topic}/{number} at {offset!r}: {error}", field="offsets") from error
-    return found
+    return entries
 
 
 async def _send_commit(

@@ -342,8 +342,8 @@ class NodeChannel:
         except grpc.aio.AioRpcError as rpc_error:
             error = self._translate(rpc_error)
             is_heard = not grpc_status.is_bare(error)
-        except RaftmqError as known:
-            error = known
+        except RaftmqError as raftmq_error:
+            error = raftmq_error
             is_heard = not grpc_status.is_bare(error)
             if not is_heard:
                 self._failed()

@@ -125,13 +125,13 @@ class Link:
 
     def on(self, method: AnyRpc) -> Any:
         """Return a callable that invokes the gRPC method `method` over this connection."""
-        found = self._methods.get(method)
-        if found is None:
+        stub = self._methods.get(method)
+        if stub is None:
             make = self.channel.stream_stream if isinstance(method, StreamMethod) else self.channel.unary_unary
-            found = self._methods[method] = make(
+            stub = self._methods[method] = make(
                 method.path, method.request.SerializeToString, method.response.FromString
             )
-        return found
+        return stub
 
     def receives(self) -> ReceiveStreams:
         """Return a callable that sends Receive requests over this connection."""

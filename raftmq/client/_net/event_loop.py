@@ -339,10 +339,10 @@ class Waited(Generic[T]):
                     raise StopIteration from None
 
     async def _fill(self) -> bool:
-        found = await self._take()
-        if found is not None:
-            self._taken.append(found)
-        return found is not None
+        item = await self._take()
+        if item is not None:
+            self._taken.append(item)
+        return item is not None
 
     def close(self) -> None:
         """Do nothing. This method exists for ``contextlib.closing``, as on generators."""

@@ -161,10 +161,10 @@ async def _present(secret: Secret, field: str) -> str:
     if isinstance(secret, str):
         return secret
     made = secret() if inspect.iscoroutinefunction(secret) else await asyncio.to_thread(secret)
-    found: object = await made if inspect.isawaitable(made) else made
-    if not isinstance(found, str):
-        raise InvalidArgument(f"the callback must return a str, but it returned {type(found).__name__}", field=field)
-    return found
+    text: object = await made if inspect.isawaitable(made) else made
+    if not isinstance(text, str):
+        raise InvalidArgument(f"the callback must return a str, but it returned {type(text).__name__}", field=field)
+    return text
 
 
 async def _token(source: Secret, _channel: LoginChannel) -> tuple[str, None]:
@@ -255,8 +255,8 @@ async def _read_response(call: LoginCall) -> access_pb2.LoginResponse:
     response = await call.read()
     if response is grpc.aio.EOF:  # type: ignore[attr-defined]  # the stubs do not know it
         raise Unavailable("the node closed the login stream")
-    found: access_pb2.LoginResponse = response
-    return found
+    login_response: access_pb2.LoginResponse = response
+    return login_response
 
 
 def session_of(

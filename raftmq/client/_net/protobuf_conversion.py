@@ -102,24 +102,24 @@ def in_range(low: float, high: float, **values: float) -> None:
 
 
 def unknown_option(
-    name: str, what: str, known: Collection[str], elsewhere: Mapping[str, str], *, prefix: str = ""
+    name: str, what: str, options: Collection[str], elsewhere: Mapping[str, str], *, prefix: str = ""
 ) -> InvalidArgument:
     """Build the error for an option that `what` does not have.
 
-    It suggests the synonym in `elsewhere`, or a similar name from `known`. `prefix` precedes the option's name in the
+    It suggests the synonym in `elsewhere`, or a similar name from `options`. `prefix` precedes the option's name in the
     request.
     """
-    hint = elsewhere.get(name) or ", ".join(get_close_matches(name, known, n=1))
-    meant = f"; did you mean {hint}?" if hint else f": the options are {', '.join(sorted(known))}"
+    hint = elsewhere.get(name) or ", ".join(get_close_matches(name, options, n=1))
+    meant = f"; did you mean {hint}?" if hint else f": the options are {', '.join(sorted(options))}"
     return InvalidArgument(f"{what} has no option {name}{meant}", field=prefix + name)
 
 
 def partitions_of(topic: TopicDescription, chosen: Sequence[int] | None) -> list[int]:
     """Return the numbers of the `chosen` partitions, or of all if it is None. Raises UnknownPartition."""
-    known = [partition.partition for partition in topic.partitions]
-    wanted = known if chosen is None else list(dict.fromkeys(chosen))
+    existing = [partition.partition for partition in topic.partitions]
+    wanted = existing if chosen is None else list(dict.fromkeys(chosen))
     for number in wanted:
-        if number not in known:
+        if number not in existing:
             raise UnknownPartition(f"{topic.name} has no partition {number}", field="partitions")
     return wanted
 

@@ -108,8 +108,8 @@ class ClusterImage:
             self._forget_recreated(topics)
             self.topics = topics
         for topic in response.topics:
-            known = self.topics.get(topic.name)
-            if known is None or known.topic_id != topic.topic_id:
+            cached_topic = self.topics.get(topic.name)
+            if cached_topic is None or cached_topic.topic_id != topic.topic_id:
                 continue
             for p in topic.partitions:
                 self.note_leader(topic.name, p.partition, p.leader_node_id or None, p.leader_epoch)
@@ -142,8 +142,12 @@ class ClusterImage:
 
     def note_leader(self, topic: str, partition: int, node_id: int | None, epoch: int) -> None:
         """Record a partition's leader. Older epochs are ignored, and a known leader is not replaced within an epoch."""
-        known = self._leaders.get((topic, partition))
-        if known is None or epoch > known.epoch or (epoch == known.epoch and known.node_id is None):
+        cached_leader = self._leaders.get((topic, partition))
+        if (
+            cached_leader is None
+            or epoch > cached_leader.epoch
+            or (epoch == cached_leader.epoch and cached_leader.node_id is None)
+        ):
             self._leaders[topic, partition] = Leader(node_id, epoch)
 
     def leader(self, topic: str, partition: int) -> Leader:
@@ -151,17 +155,17 @@ class ClusterImage:
 
     def has_grown(self, topic: str, partitions: int) -> bool:
         """Return whether a node has reported more partitions for `topic` than the cached metadata has."""
-        known = self.topics.get(topic)
-        return known is not None and len(known.partitions) < partitions
+        cached_topic = self.topics.get(topic)
+        return cached_topic is not None and len(cached_topic.partitions) < partitions
 
     def topic_id(self, topic: str) -> int | None:
         """Return the id of the topic that now has this name, or None. A recreated topic has a new id."""
-        known = self.topics.get(topic)
-        return None if known is None else known.topic_id
+        cached_topic = self.topics.get(topic)
+        return None if cached_topic is None else cached_topic.topic_id
 
     def has_partition(self, topic: str, partition: int) -> bool:
-        known = self.topics.get(topic)
-        return known is not None and partition < len(known.partitions)
+        cached_topic = self.topics.get(topic)
+        return cached_topic is not None and partition < len(cached_topic.partitions)
 
     def _forget_recreated(self, topics: dict[str, TopicDescription]) -> None:
         """Forget the cached leaders of deleted topics. A recreated topic restarts its leader epochs, so they must not
@@ -234,8 +238,10 @@ class MetadataCache:
         Raises UnknownTopic only when every node that answers lacks the topic: some nodes may be behind the node that
         created it. When no node answers, raises the most telling error.
         """
-        known = self.image.topics.get(name)
-        if known is None or any(number not in range(len(known.partitions)) for number in partitions or ()):
+        cached_topic = self.image.topics.get(name)
+        if cached_topic is None or any(
+            number not in range(len(cached_topic.partitions)) for number in partitions or ()
+        ):
             await self.refresh()
         for channel in self.channels():
             if name in self.image.topics:
@@ -402,13 +408,13 @@ class Router:
         If `judge` allows a retry after a timeout, no node gets more than a third of the time. Raises the last error,
         unless that only says that a node is unreachable and another node gave a better reason.
         """
-        said: RaftmqError | None = None
+        best_error: RaftmqError | None = None
         deadline = asyncio.get_running_loop().time() + timeout_ms / 1000
         share_ms = timeout_ms // SHARES if judge(DeadlineExceeded("no answer")) else timeout_ms
         tries: Counter[NodeChannel] = Counter()
 
         async def attempt() -> Reply:
-            nonlocal said, turn
+            nonlocal best_error, turn
             left_ms = int((deadline - asyncio.get_running_loop().time()) * 1000)
             channels = self.metadata.channels(turn)
             # Known nodes rotate, but bootstrap addresses always come in the same order.
@@ -418,7 +424,7 @@ class Router:
             try:
                 reply = await channel.call(method, request, timeout_ms=max(1, min(left_ms, share_ms)))
             except RaftmqError as error:
-                said = error if said is None else most_telling(said, error)
+                best_error = error if best_error is None else most_telling(best_error, error)
                 raise
             self.metadata.image.check_cluster(reply.header.cluster_id)
             return reply
@@ -428,9 +434,13 @@ class Router:
         except Unavailable as error:
             # If most nodes are down, the last one tried is probably down too. A missing quorum is the more useful
             # error.
-            if said is None or error.outcome is not Outcome.NOT_APPLIED or most_telling(said, error) is error:
+            if (
+                best_error is None
+                or error.outcome is not Outcome.NOT_APPLIED
+                or most_telling(best_error, error) is error
+            ):
                 raise
-            raise said from None
+            raise best_error from None
 
     async def refresh_quietly(self, timeout_ms: int | None = None) -> None:
         """Refresh the metadata, and ignore any failure, so that it does not hide the error that prompted the
@@ -451,8 +461,8 @@ class Router:
                 response = await self.to_any(
                     rpc_methods.GET_METADATA, request, timeout_ms=timeout_ms, judge=lambda error: error.retriable
                 )
-                for found in response.topics:
-                    if found.topic_id != image.topic_id(topic) or image.has_grown(topic, len(found.partitions)):
+                for described in response.topics:
+                    if described.topic_id != image.topic_id(topic) or image.has_grown(topic, len(described.partitions)):
                         await self.metadata.refresh()
 
     def _channel_in(self, rack: str, topic: str, partition: int) -> NodeChannel | None:
@@ -462,8 +472,10 @@ class Router:
         """
         image = self.metadata.image
         leader = image.leader(topic, partition).node_id
-        known = image.topics.get(topic)
-        described = [] if known is None else [info for info in known.partitions if info.partition == partition]
+        cached_topic = image.topics.get(topic)
+        described = (
+            [] if cached_topic is None else [info for info in cached_topic.partitions if info.partition == partition]
+        )
         near = [
             node
             for info in described

@@ -40,11 +40,11 @@ class StreamStatus:
     def _look(self) -> None:
         call = self._call
         if (code := _ready(call.code())) is not grpc.StatusCode.OK:
-            found = grpc.aio.AioRpcError(
+            error = grpc.aio.AioRpcError(
                 code, grpc.aio.Metadata(), _ready(call.trailing_metadata()), _ready(call.details()), None
             )
-            if not _is_write_failure(found):
-                self._real = found
+            if not _is_write_failure(error):
+                self._real = error
 
 
 def _is_write_failure(error: grpc.aio.AioRpcError) -> bool:

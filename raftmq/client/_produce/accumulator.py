@@ -235,7 +235,7 @@ class ProducerBatch:
         part.last_error = self.last_error
         part.last_rejection = self.last_rejection
         data = types_pb2.RecordSet(records=records).SerializeToString()
-        priority = max(one.priority for one in records)
+        priority = max(record.priority for record in records)
         part.add(EncodedRecords(data, size, len(records), records[0].timestamp_ms, records[-1].timestamp_ms, priority))
         part.seal()
         return part
@@ -251,9 +251,9 @@ class ProducerBatch:
         if self.whole is not None and not self.whole.done():
             self.whole.set_result(receipt)
         receipts = make_rows(RecordReceipt, repeat(receipt), range(len(self._futures)))
-        for future, own in zip(self._futures, receipts, strict=True):
+        for future, record_receipt in zip(self._futures, receipts, strict=True):
             if not future.done():  # A caller may have cancelled its future.
-                future.set_result(own)
+                future.set_result(record_receipt)
         self._finish()
 
     def fail(self, error: RaftmqError) -> None:

@@ -132,8 +132,8 @@ _token_of = attrgetter("token")
 
 def tokens_of(pending: Sequence[PendingSettle]) -> list[bytes]:
     tokens: list[bytes] = []
-    for one in pending:
-        tokens += one.tokens
+    for settlement in pending:
+        tokens += settlement.tokens
     return tokens
 
 
@@ -372,8 +372,8 @@ class Settler:
         if len(taken) == len(self._pending):
             self._pending = []
         elif taken:
-            known = set(map(id, taken))
-            self._pending = [pending for pending in self._pending if id(pending) not in known]
+            taken_ids = set(map(id, taken))
+            self._pending = [pending for pending in self._pending if id(pending) not in taken_ids]
 
     def _done(self, call: asyncio.Task[None]) -> None:
         self._calls.discard(call)
@@ -382,7 +382,7 @@ class Settler:
 
     async def _settle(self, options: SettleOptions, messages: Sequence[PendingSettle]) -> None:
         tokens = tokens_of(messages)
-        keys = [one.processed_key for one in messages for _ in one.tokens]
+        keys = [message.processed_key for message in messages for _ in message.tokens]
         try:
             method, request = settle_request(self._topic, self._group, options, tokens, keys)
             response, _, doubtful = await self._call(method, request)
@@ -437,16 +437,16 @@ def _resolve(messages: Sequence[PendingSettle], response: Any, *, doubtful: bool
     `response` identifies the messages by the position of their tokens in the request.
     """
     refused = {failure.position: failure.error for failure in response.failures}
-    known = set(getattr(response, "already_processed", ()))
+    already_processed = set(getattr(response, "already_processed", ()))
     ended = set(getattr(response, "at_end", ()))
     first = 0
     for message in messages:
         results: dict[int, SettleResult | BaseException] = {}
-        for position in range(first, first + len(message.tokens)) if refused or known or ended else ():
+        for position in range(first, first + len(message.tokens)) if refused or already_processed or ended else ():
             if position in refused:
                 results[position - first] = _rejection(refused[position], doubtful or message.is_doubtful)
-            elif position in known or position in ended:
-                results[position - first] = SettleResult(position in known, position in ended)
+            elif position in already_processed or position in ended:
+                results[position - first] = SettleResult(position in already_processed, position in ended)
         first += len(message.tokens)
         message.report(results)
 
