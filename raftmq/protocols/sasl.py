@@ -30,7 +30,7 @@ def parse_oauthbearer(message: bytes) -> tuple[str, str]:
     ignored. Raise Unauthenticated if the message is malformed."""
     first, *pairs = message.split(b"\x01")
     header = _GS2_HEADER.fullmatch(first)
-    tokens = [found[1] for pair in pairs if (found := _BEARER.fullmatch(pair))]
+    tokens = [match[1] for pair in pairs if (match := _BEARER.fullmatch(pair))]
     if header is None or len(tokens) != 1:
         raise Unauthenticated("a SASL OAUTHBEARER message must begin with 'n,' and contain one 'auth=Bearer TOKEN'")
     try:

@@ -165,7 +165,9 @@ def from_label(label: str) -> Declaration | None:
             rules = _OF_STREAMS
         else:
             rules = _OF_QUEUES
-        is_sound = isinstance(declared.name, str) and all(rules[name](one) for name, one in declared.arguments.items())
+        is_sound = isinstance(declared.name, str) and all(
+            rules[name](value) for name, value in declared.arguments.items()
+        )
         is_sound = is_sound and _number(0)(declared.first_offset)
         is_sound = is_sound and (not declared.type or declared.kind in ExchangeKind)
     except (ValueError, TypeError, KeyError, AttributeError, RecursionError):
@@ -244,7 +246,7 @@ def declared_queue(
     """Validate the fields of ``queue.declare``, and raise AmqpError if they are invalid."""
     queue = resource_name("queue", name, vhost)
     if is_stream := queue_type(arguments) == STREAM:
-        if of_queues := [one for one in arguments if one in _OF_QUEUES and one not in _OF_STREAMS]:
+        if of_queues := [argument for argument in arguments if argument in _OF_QUEUES and argument not in _OF_STREAMS]:
             raise precondition_failed(f"invalid arg '{of_queues[0]}' for {queue}: a stream does not support it")
         if not name:
             raise precondition_failed("a stream must have a name")

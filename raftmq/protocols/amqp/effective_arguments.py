@@ -26,7 +26,7 @@ class EffectiveDeclaration(Declaration):
 
     @classmethod
     def of(cls, declared: Declaration, arguments: Mapping[str, Any]) -> Self:
-        values = {one.name: getattr(declared, one.name) for one in fields(Declaration)}
+        values = {declared_field.name: getattr(declared, declared_field.name) for declared_field in fields(Declaration)}
         values["arguments"] = arguments
         return cls(**values, declared=declared)
 

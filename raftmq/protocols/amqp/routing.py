@@ -67,16 +67,16 @@ class DeadLettersOverflow:
         self._route_dead_letter = route_dead_letter
 
     def put(self, envelope: Envelope, body: bytes, receipt: Receipt, delay_ms: int = 0, *, nacks: bool = True) -> None:
-        def ended(own: Receipt) -> None:
-            is_full = isinstance(own.error, QueueFull)
+        def ended(target_receipt: Receipt) -> None:
+            is_full = isinstance(target_receipt.error, QueueFull)
             if is_full:
                 self._route_dead_letter(self._key, self.declared, Message(envelope, body), "maxlen")
-            receipt.done(None if is_full and not nacks else own.error)
+            receipt.done(None if is_full and not nacks else target_receipt.error)
 
         receipt.left += 1
-        own = Receipt(ended)
-        self._target.put(envelope, body, own, delay_ms)
-        own.done()
+        target_receipt = Receipt(ended)
+        self._target.put(envelope, body, target_receipt, delay_ms)
+        target_receipt.done()
 
     def put_dead_letter(self, envelope: Envelope, body: bytes, receipt: Receipt, delay_ms: int = 0) -> None:
         """Enqueue a dead letter without reporting a full queue, because each retry would be dead-lettered again."""
@@ -197,13 +197,17 @@ class Routes:
         """
         headers = [(printable(header), comparable(value)) for header, value in envelope.headers.items()]
         hashable = consistent_hash.PROPERTIES.items()
-        headers += [(names[0], envelope.properties[one]) for one, names in hashable if one in envelope.properties]
-        found = self.router().route(name, keys[0], headers, keys[1:])
-        reached = [topic if (place := place_of(topic)) is None else place[1] for topic in found.topics]
-        by_headers = any(_uses_headers(exchanges[step.exchange]) for step in found.steps)
+        headers += [
+            (names[0], envelope.properties[property_name])
+            for property_name, names in hashable
+            if property_name in envelope.properties
+        ]
+        route = self.router().route(name, keys[0], headers, keys[1:])
+        reached = [topic if (place := place_of(topic)) is None else place[1] for topic in route.topics]
+        by_headers = any(_uses_headers(exchanges[step.exchange]) for step in route.steps)
         declared = exchange_of(exchanges[name])
-        if found.rejection:
-            return Route((), rejection=found.rejection), by_headers
+        if route.rejection:
+            return Route((), rejection=route.rejection), by_headers
         return self._to(reached, is_internal=declared.internal, may_delay=declared.type == DELAYED), by_headers
 
     def _to(self, keys: Sequence[str], *, is_internal: bool = False, may_delay: bool = False) -> Route:

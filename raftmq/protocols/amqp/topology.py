@@ -98,19 +98,19 @@ class Topology:
         queue = self._queues.in_memory.get(session.vhost.broker_name(name))
         if permission is not None and (queue is None or queue.owner is not session):
             session.require(permission)
-        if (found := await self._queues.find(session.vhost.broker_name(name))) is None or self._deleted_topic(
-            found.key
+        if (existing_queue := await self._queues.find(session.vhost.broker_name(name))) is None or self._deleted_topic(
+            existing_queue.key
         ):
             raise not_found("queue", name, session.vhost)
-        if permission is not None and found.owner is not session:
+        if permission is not None and existing_queue.owner is not session:
             session.require(permission)  # the name may have turned out to be that of a topic
-        _require_unlocked(found, session)
-        if only_stream and not found.declared.is_stream:
+        _require_unlocked(existing_queue, session)
+        if only_stream and not existing_queue.declared.is_stream:
             described = resource_name("queue", name, session.vhost)
             raise precondition_failed(f"invalid arg 'x-stream-offset' for {described}: it was not declared as a stream")
         if permission is not None and permission.method is rpc_methods.RECEIVE:
-            await self._join(session, found.key)
-        return found
+            await self._join(session, existing_queue.key)
+        return existing_queue
 
     def _deleted_topic(self, key: str) -> TopicRecord | None:
         """Return the topic `key` if it still exists although the AMQP queue that it stored was deleted, and otherwise
@@ -275,8 +275,8 @@ class Topology:
         The conditions and the count concern only AMQP consumers, because the controller keeps what others need.
         """
         key = session.vhost.broker_name(name)
-        own = self._queues.in_memory.get(key)
-        if own is None or own.owner is not session:
+        memory_queue = self._queues.in_memory.get(key)
+        if memory_queue is None or memory_queue.owner is not session:
             await session.require_audited(permissions.to_delete(key))
         if (queue := await self._queues.find(key)) is None:
             return 0
@@ -357,10 +357,10 @@ class Topology:
                 await session.change(rpc_methods.DECLARE_EXCHANGE, request)
             await self._wait_for_propagation()
         present = await self._present(session.vhost, wanted.name)
-        known = exchange_of(present)
+        existing = exchange_of(present)
         if from_label(present.label) is None:  # it was created through another protocol, so only its type is compared
-            known = replace(wanted, type=known.type)
-        declarations.expect_same(known, wanted, session.vhost)
+            existing = replace(wanted, type=existing.type)
+        declarations.expect_same(existing, wanted, session.vhost)
 
     async def delete_exchange(self, session: Session, name: str, *, if_unused: bool) -> None:
         _require_named(name)
@@ -422,10 +422,10 @@ class Topology:
         change = (exchanges_pb2.BindRequest if is_bound else exchanges_pb2.UnbindRequest)(
             exchange=session.vhost.broker_name(request.source), brief=True
         )
-        own = self._queues.in_memory.get(key)
+        memory_queue = self._queues.in_memory.get(key)
         if not to_queue:
             change.binding.exchange = key
-        elif not session.is_secret_name(key) and (own is None or own.owner is not session):
+        elif not session.is_secret_name(key) and (memory_queue is None or memory_queue.owner is not session):
             change.binding.topic = key
         await session.require_audited(Permission(method, change))
         try:

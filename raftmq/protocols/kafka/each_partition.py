@@ -29,10 +29,10 @@ async def each_partition(
     named = [(getattr(topic, name), getattr(topic, partitions) or ()) for topic in topics or ()]
     wanted = [(topic, part) for topic, parts in named for part in parts]
     if len(wanted) == 1:  # it needs no task of its own
-        found = [await work(*wanted[0])]
+        results = [await work(*wanted[0])]
     else:
-        found = []
+        results = []
         async for begin in paced(range(0, len(wanted), AT_ONCE)):
-            found += await asyncio.gather(*(work(topic, part) for topic, part in wanted[begin : begin + AT_ONCE]))
-    done = iter(found)
+            results += await asyncio.gather(*(work(topic, part) for topic, part in wanted[begin : begin + AT_ONCE]))
+    done = iter(results)
     return [{name: topic, responses: [next(done) for _ in parts]} for topic, parts in named]

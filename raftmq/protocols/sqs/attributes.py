@@ -154,18 +154,20 @@ def _visibility_s(settings: QueueSettings) -> int:
 
 def describe(settings: QueueSettings, label: Label, arn: Callable[[str], str]) -> dict[str, str]:
     """Return the current values of a queue's settable attributes."""
-    found = {name: str(getattr(label, field)) for name, field in _IN_LABEL.items()}
-    found["VisibilityTimeout"] = str(_visibility_s(settings))
-    found["MessageRetentionPeriod"] = str(-(-settings.message_ttl_ms // 1000) or RETENTION_S_MAX)
-    found["DelaySeconds"] = str(-(-settings.delay_ms // 1000) or label.delay_s)
-    found["SqsManagedSseEnabled"] = "false"
+    attributes = {name: str(getattr(label, field)) for name, field in _IN_LABEL.items()}
+    attributes["VisibilityTimeout"] = str(_visibility_s(settings))
+    attributes["MessageRetentionPeriod"] = str(-(-settings.message_ttl_ms // 1000) or RETENTION_S_MAX)
+    attributes["DelaySeconds"] = str(-(-settings.delay_ms // 1000) or label.delay_s)
+    attributes["SqsManagedSseEnabled"] = "false"
     if settings.dead_letter_topic:
         count = settings.deliveries_max or label.suspended_receives or settings.attempts_max
         policy = {"deadLetterTargetArn": arn(settings.dead_letter_topic), "maxReceiveCount": count}
-        found["RedrivePolicy"] = json.dumps(policy)
+        attributes["RedrivePolicy"] = json.dumps(policy)
     if settings.ordered_by_key:
-        found |= {"FifoQueue": "true", **{name: choices[0] for name, choices in _OF_FIFO.items()}}
-    return found | {name: value for name, value in label.texts.items() if name in _OF_FIFO or name not in found}
+        attributes |= {"FifoQueue": "true", **{name: choices[0] for name, choices in _OF_FIFO.items()}}
+    return attributes | {
+        name: value for name, value in label.texts.items() if name in _OF_FIFO or name not in attributes
+    }
 
 
 def topic_limits(topic: TopicRecord, settings: QueueSettings) -> dict[str, int]:
@@ -234,9 +236,9 @@ def _whole(value: object, low: int, high: int) -> int | None:
 
 
 def _number(name: str, value: str) -> int:
-    if (found := _whole(value, *_NUMBERS[name])) is None:
+    if (number := _whole(value, *_NUMBERS[name])) is None:
         raise _bad(name)
-    return found
+    return number
 
 
 def _text(name: str, value: str, *, is_fifo: bool) -> str:

@@ -82,7 +82,7 @@ async def start_message_move_task(session: Session, params: Json) -> Json:
         id=record_mapping.new_id(),
         status="RUNNING",
         started_ms=session.context.view.local_partitions.wall_ms(),
-        until=tuple(one.high_watermark for one in sorted(ends.partitions, key=lambda one: one.partition)),
+        until=tuple(bounds.high_watermark for bounds in sorted(ends.partitions, key=lambda bounds: bounds.partition)),
         destination=destination,
         per_s=per_s,
         to_move=visible(counts),
@@ -94,7 +94,7 @@ async def start_message_move_task(session: Session, params: Json) -> Json:
         move = move.model_copy(update={"seal": _seal(session.context.cluster.image, source, move)})
 
     def started(label: Label) -> Label:
-        if any(known.id == move.id for known in label.moves):
+        if any(other.id == move.id for other in label.moves):
             return label
         if label.running is not None:
             raise SqsError("InvalidParameterValue", "There is already a task running for this source queue.")
@@ -166,7 +166,7 @@ def _seal(image: MetadataImage, source: Queue, move: Move) -> str:
 
 
 def _acked(counts: Sequence[queue_pb2.QueueCounts]) -> int:
-    return sum(one.acked for one in counts)
+    return sum(partition_counts.acked for partition_counts in counts)
 
 
 async def _moved(session: Session, source: Queue, move: Move) -> int:
@@ -215,7 +215,7 @@ class Mover:
                 image = cluster.image
                 self._context.leaders.look()
                 for name in sorted(sources):
-                    if (found := self._due(name)) is not None and (key := (name, found[1].id)) not in self._tasks:
+                    if (due_move := self._due(name)) is not None and (key := (name, due_move[1].id)) not in self._tasks:
                         self._tasks[key] = tasks.create_task(self._carry_out(*key), name="sqs-move")
                 with suppress(TimeoutError):  # a leader is known a moment before it leads
                     async with asyncio.timeout(PAUSE_S if sources else None):
@@ -235,9 +235,9 @@ class Mover:
         """Run a message move task until it ends, or until this node no longer leads the source's first partition."""
         run = _Run(self._context)
         try:
-            while (found := self._due(name)) is not None and found[1].id == task:
+            while (due_move := self._due(name)) is not None and due_move[1].id == task:
                 try:
-                    await run.step(*found)
+                    await run.step(*due_move)
                 except (RaftmqError, SqsError):
                     await asyncio.sleep(PAUSE_S)
         except Exception as error:  # noqa: BLE001  one task must not end the node
@@ -270,7 +270,10 @@ class _Run:
             # A dead node's leases expire within this time. Messages that others hold for longer stay theirs.
             has_waited = asyncio.get_running_loop().time() - self._busy_at > LEASE_S + 2 * PAUSE_S
             counts = await counts_of(self._as_node, source)
-            if has_waited or all(one.lowest_unfinished >= _until(move, one.partition) for one in counts):
+            if has_waited or all(
+                partition_counts.lowest_unfinished >= _until(move, partition_counts.partition)
+                for partition_counts in counts
+            ):
                 await _end(self._as_node, source, move, "COMPLETED")
         await asyncio.sleep(PAUSE_S)
 
@@ -306,7 +309,9 @@ class _Run:
         try:
             for destination, messages in _by_destination(move, due, session.seals).items():
                 await self._copy(session, source, move, destination, messages)
-                acks = queue_pb2.AckRequest(topic=source.name, group=GROUP, tokens=[one.token for one in messages])
+                acks = queue_pb2.AckRequest(
+                    topic=source.name, group=GROUP, tokens=[message.token for message in messages]
+                )
                 await session.call(rpc_methods.ACK, acks, group=only_group(source), retry=True)
                 left.difference_update(acks.tokens)
                 self._context.messages["moved"] += len(messages)
@@ -372,8 +377,8 @@ def _by_destination(
 
     The key is empty for messages that need a source queue but have no verified one.
     """
-    found: dict[str, list[queue_pb2.QueueMessage]] = {}
+    by_destination: dict[str, list[queue_pb2.QueueMessage]] = {}
     for message in messages:
         source = record_mapping.system_headers(message.record, seals, message.append_time_ms).get(record_mapping.SOURCE)
-        found.setdefault(move.destination or record_mapping.text_of(source) or "", []).append(message)
-    return found
+        by_destination.setdefault(move.destination or record_mapping.text_of(source) or "", []).append(message)
+    return by_destination

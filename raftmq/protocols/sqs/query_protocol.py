@@ -25,13 +25,13 @@ DEPTH_MAX = 10
 _ENTRIES = ("SendMessageBatch", "DeleteMessageBatch", "ChangeMessageVisibilityBatch")
 _OF_TEXTS = ("AttributeName", "MessageAttributeName", "MessageSystemAttributeName", "TagKey")
 _LISTS = {
-    **{name: f"{one}s" for one in _OF_TEXTS for name in (one, f"{one}s")},
-    **dict.fromkeys(("Entries", "PublishBatchRequestEntries", *(f"{one}RequestEntry" for one in _ENTRIES)), "Entries"),
+    **{name: f"{singular}s" for singular in _OF_TEXTS for name in (singular, f"{singular}s")},
+    **dict.fromkeys(("Entries", "PublishBatchRequestEntries", *(f"{tag}RequestEntry" for tag in _ENTRIES)), "Entries"),
 }  # fmt: skip
 _MAPS = {
-    name: f"{one}s"
-    for one in ("Attribute", "MessageAttribute", "MessageSystemAttribute", "Tag")
-    for name in (one, f"{one}s")
+    name: f"{singular}s"
+    for singular in ("Attribute", "MessageAttribute", "MessageSystemAttribute", "Tag")
+    for name in (singular, f"{singular}s")
 }
 """Like `_LISTS`, this maps a name in a form to its name in JSON."""
 _NUMBERS = frozenset(
@@ -114,18 +114,18 @@ def _put(tree: Json, name: str, value: str) -> None:
 def _shaped(tree: Json | str) -> Any:
     if isinstance(tree, str):
         return tree
-    found: Json = {}
+    shaped: Json = {}
     for name, value in tree.items():
         if name in _LISTS:
-            found.setdefault(_LISTS[name], []).extend(map(_shaped, _elements(name, value)))
+            shaped.setdefault(_LISTS[name], []).extend(map(_shaped, _elements(name, value)))
             if name == "AttributeName" and isinstance(value, str):
-                found[name] = value  # SNS does not treat it as a list
+                shaped[name] = value  # SNS does not treat it as a list
         elif name in _MAPS:
-            found.setdefault(_MAPS[name], {}).update(_entry(name, element) for element in _elements(name, value))
+            shaped.setdefault(_MAPS[name], {}).update(_entry(name, element) for element in _elements(name, value))
         else:
             is_number = name in _NUMBERS and isinstance(value, str) and _NUMBER.fullmatch(value)
-            found[name] = int(value) if is_number else _shaped(value)
-    return found
+            shaped[name] = int(value) if is_number else _shaped(value)
+    return shaped
 
 
 def _elements(name: str, tree: Json | str) -> list[Json | str]:
@@ -182,9 +182,11 @@ def _of_sqs(action: str, value: Any) -> str:
     for name, inner in value.items():
         if name in _PAIRS:
             entry, key = _PAIRS[name]
-            parts += (_element(entry, _of_sqs(action, {key: one, "Value": inner[one]})) for one in inner)
+            parts += (
+                _element(entry, _of_sqs(action, {key: entry_name, "Value": inner[entry_name]})) for entry_name in inner
+            )
         elif name in _ELEMENTS:
-            parts += (_element(_ELEMENTS[name].format(action), _of_sqs(action, one)) for one in inner)
+            parts += (_element(_ELEMENTS[name].format(action), _of_sqs(action, item)) for item in inner)
         else:
             parts.append(_element(name, _of_sqs(action, inner)))
     return "".join(parts)
@@ -192,11 +194,11 @@ def _of_sqs(action: str, value: Any) -> str:
 
 def _of_sns(value: Any, name: str = "") -> str:
     if isinstance(value, list):
-        return "".join(_element("member", _of_sns(one)) for one in value)
+        return "".join(_element("member", _of_sns(item)) for item in value)
     if name == "Attributes":
-        return "".join(_element("entry", _of_sns({"key": key, "value": one})) for key, one in value.items())
+        return "".join(_element("entry", _of_sns({"key": key, "value": item})) for key, item in value.items())
     if isinstance(value, Mapping):
-        return "".join(_element(field, _of_sns(one, field)) for field, one in value.items())
+        return "".join(_element(field, _of_sns(item, field)) for field, item in value.items())
     return _text(value)
 
 

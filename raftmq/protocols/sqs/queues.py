@@ -267,10 +267,10 @@ def _page(session: Session, params: Json, names: Iterable[str], field: str) -> J
         after = base64.b64decode(token, validate=True).decode()
     except ValueError:
         raise invalid("NextToken", token, "It is not a pagination token that this operation returned.") from None
-    found = sorted(name for name in names if name > after)
-    page: Json = {field: [session.url(name) for name in found[: size or PAGE_MAX]]}
-    if size and len(found) > size:
-        page["NextToken"] = base64.b64encode(found[size - 1].encode()).decode()
+    remaining = sorted(name for name in names if name > after)
+    page: Json = {field: [session.url(name) for name in remaining[: size or PAGE_MAX]]}
+    if size and len(remaining) > size:
+        page["NextToken"] = base64.b64encode(remaining[size - 1].encode()).decode()
     return page
 
 
@@ -285,7 +285,9 @@ async def counts_of(session: Session, queue: Queue) -> list[queue_pb2.QueueCount
 
 
 def visible(counts: Iterable[queue_pb2.QueueCounts]) -> int:
-    return sum(one.ready + one.unseen + one.waiting for one in counts)
+    return sum(
+        partition_counts.ready + partition_counts.unseen + partition_counts.waiting for partition_counts in counts
+    )
 
 
 def _not_visible(counts: Iterable[queue_pb2.QueueCounts], queue: Queue) -> int:
@@ -293,7 +295,10 @@ def _not_visible(counts: Iterable[queue_pb2.QueueCounts], queue: Queue) -> int:
     moved to a dead-letter queue.
     """
     has_dead_letters = queue.group.settings.has_dead_letters
-    return sum(one.leased + (one.unrouted if has_dead_letters else one.parked) for one in counts)
+    return sum(
+        partition_counts.leased + (partition_counts.unrouted if has_dead_letters else partition_counts.parked)
+        for partition_counts in counts
+    )
 
 
 async def get_queue_attributes(session: Session, params: Json) -> Json:
@@ -301,20 +306,24 @@ async def get_queue_attributes(session: Session, params: Json) -> Json:
     wanted = set(request_parameters.texts(params, "AttributeNames"))
     if unknown := wanted - attributes.NAMES:
         raise attributes.unknown(min(unknown))
-    found = attributes.describe(queue.settings, queue.label, session.arn)
+    values = attributes.describe(queue.settings, queue.label, session.arn)
     for name, limit in attributes.topic_limits(queue.topic, queue.settings).items():
-        found[name] = str(min(int(found[name]), limit))
-    found["QueueArn"] = session.arn(queue.name)
-    found["CreatedTimestamp"] = str(queue.label.created_s)
-    found["LastModifiedTimestamp"] = str(queue.label.modified_s)
+        values[name] = str(min(int(values[name]), limit))
+    values["QueueArn"] = session.arn(queue.name)
+    values["CreatedTimestamp"] = str(queue.label.created_s)
+    values["LastModifiedTimestamp"] = str(queue.label.modified_s)
     if not wanted.isdisjoint(("All", *COUNTS)):
         counts = await counts_of(session, queue)
-        numbers = visible(counts), _not_visible(counts, queue), sum(one.delayed for one in counts)
-        found.update(zip(COUNTS, map(str, numbers), strict=True))
+        numbers = (
+            visible(counts),
+            _not_visible(counts, queue),
+            sum(partition_counts.delayed for partition_counts in counts),
+        )
+        values.update(zip(COUNTS, map(str, numbers), strict=True))
     elif not wanted.isdisjoint(OF_GROUP):
         session.authorize(rpc_methods.DESCRIBE_GROUP, queue_pb2.DescribeGroupRequest(topic=queue.name, group=GROUP))
-    found = {name: value for name, value in found.items() if name in wanted or "All" in wanted}
-    return {"Attributes": found} if found else {}
+    values = {name: value for name, value in values.items() if name in wanted or "All" in wanted}
+    return {"Attributes": values} if values else {}
 
 
 async def set_queue_attributes(session: Session, params: Json) -> Json:

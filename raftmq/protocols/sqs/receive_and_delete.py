@@ -174,7 +174,7 @@ class MessageFormatter:
     def _system_attributes(self, message: queue_pb2.QueueMessage, headers: dict[str, bytes]) -> dict[str, str]:
         source = record_mapping.text_of(headers.get(record_mapping.SOURCE))
         first_ms = message.first_delivery_time_ms or self._session.context.view.local_partitions.wall_ms()
-        found = {
+        attributes = {
             "SenderId": record_mapping.text_of(headers.get(record_mapping.SENDER)) or ACCOUNT,
             "SentTimestamp": str(message.record.source_append_time_ms or message.append_time_ms),
             "ApproximateReceiveCount": str(message.attempt),
@@ -186,7 +186,7 @@ class MessageFormatter:
             "DeadLetterQueueSourceArn": source and self._session.arn(source),
         }
         has_all = "All" in self._system
-        return {name: value for name, value in found.items() if value and (has_all or name in self._system)}
+        return {name: value for name, value in attributes.items() if value and (has_all or name in self._system)}
 
 
 # -- handles -----------------------------------------------------------------------------------------------------------

@@ -102,12 +102,13 @@ def attributes_of(params: Json, count_max: int = ATTRIBUTES_MAX) -> Attributes:
 def trace_of(params: Json) -> Attributes:
     """Return the system attributes, of which AWSTraceHeader is the only one. Raise SqsError if they are invalid."""
     given = request_parameters.mapping(params, "MessageSystemAttributes")
-    found = {name: _attribute(name, request_parameters.mapping(given, name)) for name in given}
+    attributes = {name: _attribute(name, request_parameters.mapping(given, name)) for name in given}
     if any(
-        name != "AWSTraceHeader" or kind != "String" or len(value) > TRACE_MAX for name, (kind, value) in found.items()
+        name != "AWSTraceHeader" or kind != "String" or len(value) > TRACE_MAX
+        for name, (kind, value) in attributes.items()
     ):
         raise _bad(f"The only message system attribute is AWSTraceHeader, a String of at most {TRACE_MAX} bytes.")
-    return found
+    return attributes
 
 
 def _attribute(name: str, given: Json) -> tuple[str, bytes]:
@@ -246,14 +247,14 @@ def system_headers(record: types_pb2.Record, seals: Seals, append_time_ms: int) 
     unless the record has a valid broker signature, and those that identify a message also if they were copied from
     another one.
     """
-    found = {name: value for name, value in headers_of(record) if name in _SEALED or name in (SOURCE, TRACE)}
-    if not found.keys().isdisjoint(_SEALED) and not seals.vouch_for(SQS_SEAL, record, append_time_ms):
-        found = {name: value for name, value in found.items() if name not in _SEALED}
-    if not found.keys().isdisjoint(_IDENTITY) and _has_copied_headers(record):
-        found = {name: value for name, value in found.items() if name not in _IDENTITY}
-    if SOURCE in found and not seals.vouch_for(DEAD_LETTER_SEAL, record, append_time_ms):
-        del found[SOURCE]
-    return found
+    headers = {name: value for name, value in headers_of(record) if name in _SEALED or name in (SOURCE, TRACE)}
+    if not headers.keys().isdisjoint(_SEALED) and not seals.vouch_for(SQS_SEAL, record, append_time_ms):
+        headers = {name: value for name, value in headers.items() if name not in _SEALED}
+    if not headers.keys().isdisjoint(_IDENTITY) and _has_copied_headers(record):
+        headers = {name: value for name, value in headers.items() if name not in _IDENTITY}
+    if SOURCE in headers and not seals.vouch_for(DEAD_LETTER_SEAL, record, append_time_ms):
+        del headers[SOURCE]
+    return headers
 
 
 def _has_copied_headers(record: types_pb2.Record) -> bool:
@@ -276,8 +277,8 @@ def message_id(
 
     `headers` is the result of ``system_headers``.
     """
-    if known := text_of(headers.get(ID)):
-        return known
+    if stored_id := text_of(headers.get(ID)):
+        return stored_id
     first = headers.get(ORIGIN, origin)
     if first != origin and SOURCE in headers:
         earliest = {header.name: header.value for header in reversed(record.headers)}
@@ -302,17 +303,17 @@ def attributes_in(record: types_pb2.Record, system: Mapping[str, bytes], marks: 
         if not (name in system or name in SEAL_HEADERS or (name == TYPES and types))
         and not (SOURCE in system and name.startswith(DEAD_LETTER_PREFIX))
     )
-    found: Attributes = {}
+    attributes: Attributes = {}
     for name, value in values.items():
         if value and _NAME.fullmatch(name) and not name.startswith(DEAD_LETTER_PREFIX) and name not in marks:
-            found[name] = _data_type(types.get(name), value), value
+            attributes[name] = _data_type(types.get(name), value), value
         elif name not in marks or marks[name][1] != value:
             other.append((name, value))
     if other:
-        if OTHER_HEADERS in found:
-            other.append((OTHER_HEADERS, found[OTHER_HEADERS][1]))
-        found[OTHER_HEADERS] = "String", describe_headers(other, OTHER_HEADERS_BYTES)
-    return found | marks
+        if OTHER_HEADERS in attributes:
+            other.append((OTHER_HEADERS, attributes[OTHER_HEADERS][1]))
+        attributes[OTHER_HEADERS] = "String", describe_headers(other, OTHER_HEADERS_BYTES)
+    return attributes | marks
 
 
 def _data_type(stored: object, value: bytes) -> str:
@@ -339,7 +340,9 @@ class Selection:
 
     def of(self, attributes: Attributes) -> Attributes:
         return {
-            name: one for name, one in attributes.items() if name in self._names or name.startswith(self._beginnings)
+            name: attribute
+            for name, attribute in attributes.items()
+            if name in self._names or name.startswith(self._beginnings)
         }
 
 

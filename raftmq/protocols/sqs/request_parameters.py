@@ -28,10 +28,10 @@ def json_object(data: bytes | str) -> Json | None:
     """Parse a JSON object. Return None if `data` is not one, or has more than `VALUES_MAX` values."""
     try:
         source = data if isinstance(data, str) else data.decode()
-        found = json.loads(source) if _has_few_values(source) else None
+        document = json.loads(source) if _has_few_values(source) else None
     except (ValueError, RecursionError):
         return None
-    return found if isinstance(found, dict) else None
+    return document if isinstance(document, dict) else None
 
 
 def _has_few_values(source: str) -> bool:
@@ -103,16 +103,16 @@ def _checked(name: str, value: object) -> str:
 
 def entries(params: Json, operation: str) -> list[Json]:
     """Return the entries of a batch request, after checking that each has a distinct `Id`."""
-    found = params.get("Entries")
-    if not found:
+    batch_entries = params.get("Entries")
+    if not batch_entries:
         raise SqsError("EmptyBatchRequest", f"There should be at least one {operation}RequestEntry in the request.")
-    if not isinstance(found, list):
-        raise invalid("Entries", found, "Must be a list.")
-    if len(found) > ENTRIES_MAX:
-        problem = f"Maximum number of entries per request are {ENTRIES_MAX}. You have sent {len(found)}."
+    if not isinstance(batch_entries, list):
+        raise invalid("Entries", batch_entries, "Must be a list.")
+    if len(batch_entries) > ENTRIES_MAX:
+        problem = f"Maximum number of entries per request are {ENTRIES_MAX}. You have sent {len(batch_entries)}."
         raise SqsError("TooManyEntriesInBatchRequest", problem)
     seen = set[str]()
-    for entry in found:
+    for entry in batch_entries:
         name = entry.get("Id") if isinstance(entry, dict) else None
         if not isinstance(name, str) or not _ENTRY_ID.fullmatch(name):
             raise SqsError(
@@ -123,7 +123,7 @@ def entries(params: Json, operation: str) -> list[Json]:
         if name in seen:
             raise SqsError("BatchEntryIdsNotDistinct", f"Id {name} repeated.")
         seen.add(name)
-    return found
+    return batch_entries
 
 
 def results(batch: Sequence[Json], outcomes: Sequence[Json | SqsError]) -> Json:

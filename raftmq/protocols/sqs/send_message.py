@@ -162,13 +162,13 @@ async def append(session: Session, queue: Queue, messages: Sequence[OutgoingMess
     """Append `messages` to the queue's topic, and fill in each one's SendMessage result. This can raise RaftmqError."""
     together = [messages[0].result.get("MessageId", "")] * len(messages)
     for partition, positions in by_partition(queue, [message.record for message in messages], together).items():
-        some = [messages[position] for position in positions]
+        batch = [messages[position] for position in positions]
         request = broker_pb2.ProduceRequest(topic=queue.name, partition=partition)
-        listed = [message.record for message in some]
-        if some[0].deduplication_id:
+        listed = [message.record for message in batch]
+        if batch[0].deduplication_id:
             request.records.extend(listed)
-            request.record_ids.extend(message.deduplication_id for message in some)
-            request.former_record_ids.extend(message.former_id or message.deduplication_id for message in some)
+            request.record_ids.extend(message.deduplication_id for message in batch)
+            request.former_record_ids.extend(message.former_id or message.deduplication_id for message in batch)
         else:
             raw = types_pb2.RecordSet(records=listed).SerializeToString()
             request.batch.CopyFrom(seal_batch(types_pb2.BatchHeader(count=len(listed)), raw))
@@ -176,13 +176,13 @@ async def append(session: Session, queue: Queue, messages: Sequence[OutgoingMess
             await session.call(rpc_methods.PRODUCE, request, group=queue.topic.partitions[partition].group, retry=True)
         ).receipt
         duplicates = 0
-        if some[0].deduplication_id:
+        if batch[0].deduplication_id:
             origin = record_mapping.origin_of(session.context.cluster.cluster_id, queue.topic.topic_id)
-            for message, place in zip(some, receipt.places, strict=True):
+            for message, place in zip(batch, receipt.places, strict=True):
                 message.result["MessageId"] = record_mapping.id_at(origin, partition, place.offset)
                 message.result["SequenceNumber"] = record_mapping.sequence_number(place.offset)
                 duplicates += place.duplicate
-        session.context.messages["sent"] += len(some) - duplicates
+        session.context.messages["sent"] += len(batch) - duplicates
         session.context.messages["duplicate"] += duplicates
 
 
@@ -198,8 +198,8 @@ def by_partition(queue: Queue, listed: Sequence[types_pb2.Record], ids: Sequence
         count = min(count, queue.label.partitions)
     if count == 1:
         return {0: range(len(listed))}
-    found: dict[int, list[int]] = {}
+    positions: dict[int, list[int]] = {}
     for position, (record, message_id) in enumerate(zip(listed, ids, strict=True)):
         key = record.key if record.HasField("key") else message_id.encode()
-        found.setdefault(partition_for_key(key, count), []).append(position)
-    return found
+        positions.setdefault(partition_for_key(key, count), []).append(position)
+    return positions

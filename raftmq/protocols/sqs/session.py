@@ -106,15 +106,15 @@ class Session(ClientContext):
         """
         cluster = self.context.cluster
         self.authorize(rpc_methods.DESCRIBE_TOPIC, admin_pb2.DescribeTopicRequest(name=name))
-        found = None if fresh else queue_in(cluster.image, name)
-        if found is None:
+        queue = None if fresh else queue_in(cluster.image, name)
+        if queue is None:
             await self.catch_up()
-            found = queue_in(cluster.image, name)
-        if found is None:
+            queue = queue_in(cluster.image, name)
+        if queue is None:
             if not cluster.is_current():
                 raise NotReady("this node has not yet received the current list of queues from the controller")
             raise no_such_queue()
-        return found
+        return queue
 
     async def relabel(self, queue: Queue, change: Callable[[Label], Label]) -> None:
         """Update the queue's stored SQS attributes, tags or move tasks by applying the function `change`.
@@ -135,12 +135,12 @@ class Session(ClientContext):
 
     async def again(self, queue: Queue) -> Queue:
         """Reload `queue` after a concurrent change. This can raise SqsError or RaftmqError."""
-        found = await self.queue_named(queue.name, fresh=True)
-        if found.group.id != queue.group.id:
+        current = await self.queue_named(queue.name, fresh=True)
+        if current.group.id != queue.group.id:
             raise no_such_queue()
-        if found == queue:
+        if current == queue:
             raise NotReady("this node has not yet received the queue's latest change from the controller")
-        return found
+        return current
 
 
 def only_group(queue: Queue) -> GroupId | None:

@@ -226,7 +226,11 @@ class ChannelSubscriber:
         """Raise RaftmqError if the user may no longer read the queue of one of the consumers."""
         session = self.connection.session
         session.require(
-            *(permissions.to_read(one.queue.key) for one in self.consumers.values() if one.queue.owner is not session)
+            *(
+                permissions.to_read(consumer.queue.key)
+                for consumer in self.consumers.values()
+                if consumer.queue.owner is not session
+            )
         )
 
     # -- messages ----------------------------------------------------------------------------------------------------
@@ -291,8 +295,12 @@ class ChannelSubscriber:
 
     def _timeout_ms(self, queue: Queue, consumer: Consumer | None) -> int:
         """Return the consumer timeout: the consumer's, or else the queue's, or else the cluster's. 0 means none."""
-        own = 0 if consumer is None else consumer.timeout_ms
-        return own or queue.declared.arguments.get(CONSUMER_TIMEOUT, 0) or self._node.context.consumer_timeout_ms
+        consumer_timeout_ms = 0 if consumer is None else consumer.timeout_ms
+        return (
+            consumer_timeout_ms
+            or queue.declared.arguments.get(CONSUMER_TIMEOUT, 0)
+            or self._node.context.consumer_timeout_ms
+        )
 
     def unacknowledged(self) -> Iterator[Unacknowledged]:
         """Yield the delivered messages, oldest first, and then those whose acknowledgement or rejection waits for
@@ -311,12 +319,12 @@ class ChannelSubscriber:
 
         This is the fast path of ``settle``: acks that arrive together are applied together.
         """
-        if self.held is not None or (found := self._unacknowledged.pop(tag, None)) is None:
+        if self.held is not None or (delivery := self._unacknowledged.pop(tag, None)) is None:
             self.settle(Settlement.ACK, tag, multiple=False)
             return
         if not self._acknowledged:
             asyncio.get_running_loop().call_soon(self.pass_on)
-        self._acknowledged.append(found)
+        self._acknowledged.append(delivery)
 
     def pass_on(self) -> None:
         """Send the buffered acknowledgements to their queues. Call this before handling any other kind of frame."""
@@ -329,8 +337,12 @@ class ChannelSubscriber:
         waiting = self._unacknowledged
         if tag not in waiting and (tag or not multiple):
             raise precondition_failed(f"unknown delivery tag {tag}")
-        tags = list(takewhile(lambda one: one <= tag, waiting) if tag else waiting) if multiple else (tag,)
-        settled = {one: waiting.pop(one) for one in tags}
+        tags = (
+            list(takewhile(lambda delivery_tag: delivery_tag <= tag, waiting) if tag else waiting)
+            if multiple
+            else (tag,)
+        )
+        settled = {delivery_tag: waiting.pop(delivery_tag) for delivery_tag in tags}
         if self.held is None:
             self._settle(settlement, settled.values())
         else:
@@ -418,7 +430,7 @@ class ChannelSubscriber:
         if self.held:
             restored = [entry for _, settled in self.held for entry in settled.items()]
             self._unacknowledged = OrderedDict(
-                sorted([*self._unacknowledged.items(), *restored], key=lambda one: one[0])
+                sorted([*self._unacknowledged.items(), *restored], key=lambda item: item[0])
             )
             self.held = []
 

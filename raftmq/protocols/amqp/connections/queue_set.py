@@ -31,7 +31,7 @@ class QueueSet(Generic[QueueT]):
     def add(self, queue: QueueT) -> None:
         self._queues[queue] = None
         if len(self._queues) > self._size_max:
-            self._queues = {known: None for known in self._queues if not known.is_gone}
+            self._queues = {member: None for member in self._queues if not member.is_gone}
             self._size_max = 2 * len(self._queues) + PRUNE_FROM
 
     def discard(self, queue: QueueT) -> None:

@@ -65,7 +65,7 @@ class _Progress(NamedTuple):
     @staticmethod
     def of(envelope: Envelope) -> _Progress:
         match envelope.headers.get(HEADER):
-            case [list(keys), list(queues), int(failures)] if all(isinstance(one, str) for one in (*keys, *queues)):
+            case [list(keys), list(queues), int(failures)] if all(isinstance(name, str) for name in (*keys, *queues)):
                 return _Progress(keys, queues, max(0, failures))
         return _Progress()
 

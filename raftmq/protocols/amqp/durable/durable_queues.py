@@ -209,8 +209,14 @@ class Topic(Outbox[_Item]):
             partition = self._turn % partitions if key is None else partition_for_key(key, partitions)
             positions.setdefault(partition, []).append(position)
         errors: dict[int, RaftmqError | None] = {}
-        for partition, some in positions.items():
-            errors.update(zip(some, await self._send_to(partition, [items[at] for at in some]), strict=False))
+        for partition, partition_positions in positions.items():
+            errors.update(
+                zip(
+                    partition_positions,
+                    await self._send_to(partition, [items[at] for at in partition_positions]),
+                    strict=False,
+                )
+            )
         return [errors.get(position) for position in range(len(items))]
 
     async def _send_to(self, partition: int, items: list[_Item]) -> Sequence[RaftmqError | None]:
@@ -321,7 +327,7 @@ class Topic(Outbox[_Item]):
 
     async def has_dead_letters(self) -> bool:
         described = await self._call(rpc_methods.DESCRIBE_GROUP, queue_pb2.DescribeGroupRequest())
-        return any(one.unrouted for one in described.partitions)
+        return any(counts.unrouted for counts in described.partitions)
 
     async def count(self, *, is_use: bool) -> int:
         if is_use and self._record().unused_ms:
@@ -331,9 +337,9 @@ class Topic(Outbox[_Item]):
             return (await asyncio.gather(touch, self.count(is_use=False)))[1]
         if self._settings() is None:  # counting must not create a queue group
             offsets = await self._broker.call(rpc_methods.LIST_OFFSETS, broker_pb2.ListOffsetsRequest(topic=self._name))
-            return sum(one.last_stable_offset - one.log_start_offset for one in offsets.partitions)
+            return sum(bounds.last_stable_offset - bounds.log_start_offset for bounds in offsets.partitions)
         described = await self._call(rpc_methods.DESCRIBE_GROUP, queue_pb2.DescribeGroupRequest())
-        return sum(one.ready + one.unseen + one.waiting for one in described.partitions)
+        return sum(counts.ready + counts.unseen + counts.waiting for counts in described.partitions)
 
     async def purge(self) -> int:
         return (await self._call(rpc_methods.PURGE, queue_pb2.PurgeRequest(topic_id=self.identity))).purged

@@ -52,7 +52,7 @@ def dead_letter_envelope(
     additional routing keys. `key` is the dead-letter routing key, or None to keep the message's own keys.
     """
     copies = envelope.headers.get("CC")
-    keys = [one for one in copies if isinstance(one, str)] if isinstance(copies, list) else []
+    keys = [copy_key for copy_key in copies if isinstance(copy_key, str)] if isinstance(copies, list) else []
     death: dict[str, Any] = {
         "count": 1,
         "reason": reason,

@@ -31,7 +31,7 @@ def legacy_headers(envelope: Envelope) -> list[Header]:
 
 def _repeated(envelope: Envelope) -> list[Header]:
     """Return the AMQP headers that the legacy record format duplicates as plain record headers."""
-    found = []
+    headers = []
     for name, value in envelope.headers.items():
         if isinstance(value, bool):
             value = b"true" if value else b"false"
@@ -39,8 +39,8 @@ def _repeated(envelope: Envelope) -> list[Header]:
             value = str(value).encode()
         is_valid_name = name and name.isprintable() and name != LEGACY_AMQP_ENVELOPE
         if is_valid_name and isinstance(value, bytes) and len(value) <= HEADER_VALUE_BYTES_MAX:
-            found.append((name, value))
-    return found[: RECORD_HEADERS_MAX - 16]
+            headers.append((name, value))
+    return headers[: RECORD_HEADERS_MAX - 16]
 
 
 def legacy_envelope(headers: Sequence[Header]) -> Envelope | None:

@@ -204,11 +204,11 @@ def plain_header(record: types_pb2.Record, name: str) -> tuple[bool, bytes | Non
     """Look up an application's message header much faster than `envelope_of` does. Return a pair: whether that was
     possible, and the header's string or byte array, or None if the message lacks it.
     """
-    found = None
+    header_value = None
     for header in record.headers:
         stored_name = header.name
         if stored_name == name:
-            found = header.value
+            header_value = header.value
         elif stored_name == LAYOUT:
             table = (layout := read_layout(header.value)) and layout.table
             if layout is None or (table and (table.unmapped or name in table.types)):
@@ -216,7 +216,7 @@ def plain_header(record: types_pb2.Record, name: str) -> tuple[bool, bytes | Non
         elif stored_name == LEGACY_AMQP_ENVELOPE:
             return False, None
     # A long value is split, and a full table drops entries. The body counts in neither.
-    return record.ByteSize() - len(record.value) < _PLAIN_BYTES_MAX, found
+    return record.ByteSize() - len(record.value) < _PLAIN_BYTES_MAX, header_value
 
 
 def published_envelope(headers: Sequence[Header]) -> Envelope | None:
@@ -281,7 +281,7 @@ def _assembled(
     properties = dict(layout.properties)
     for header in _ROUTE_AND_PROPERTIES.keys() & values.keys():
         if header in table.types:  # the last one belongs to the table, and the one before it is the property
-            earlier = [one for one in other if one[0] == header and len(one[1]) <= field_tables.SHORT_BYTES_MAX]
+            earlier = [pair for pair in other if pair[0] == header and len(pair[1]) <= field_tables.SHORT_BYTES_MAX]
             if earlier:
                 other.remove(earlier[-1])
                 properties[_ROUTE_AND_PROPERTIES[header]] = earlier[-1][1]

@@ -84,6 +84,6 @@ def subscription_of(arguments: Table, stream: str, now_ms: int) -> Subscription:
     if (given := arguments.get(FILTER)) is None:
         return Subscription(start, since_ms)
     filters = given if isinstance(given, list) else [given]
-    if not all(isinstance(one, str) for one in filters):
+    if not all(isinstance(value, str) for value in filters):
         raise precondition_failed(f"invalid arg '{FILTER}' for {stream}: it must be a string or a list of strings")
     return Subscription(start, since_ms, frozenset(filters), arguments.get(MATCH_UNFILTERED) is True)

@@ -100,13 +100,13 @@ class Stream(Queue):
         step = 1
         while until > start:
             offset = begin = max(start, until - step)
-            found: list[int] = []
+            offsets: list[int] = []
             while offset < until:
                 response = await self.fetch(offset, 0)
-                found = [record.offset for record in response.records if record.offset < until] or found
+                offsets = [record.offset for record in response.records if record.offset < until] or offsets
                 offset = max(offset + 1, response.next_offset)
-            if found:
-                return found[-1]
+            if offsets:
+                return offsets[-1]
             until = begin
             step = 2 * step
         return end
@@ -283,7 +283,9 @@ class _Reader:
     async def _deliver(self, chunk: _Chunk) -> int:
         """Deliver a chunk's messages as credit allows, and return the offset of the first that is still to be read."""
         wants = self._subscription.wants
-        waiting = deque(one for one in chunk.messages if one[0] >= self._start and wants(one[1].envelope))
+        waiting = deque(
+            message for message in chunk.messages if message[0] >= self._start and wants(message[1].envelope)
+        )
         position = self._position
         position.end_offset = chunk.end_offset
         while waiting:

@@ -54,10 +54,12 @@ class TransientQueueBridge:
         if not queues:
             return route, ()
         steps = tuple(
-            replace(step, bindings=tuple(one for one in step.bindings if place_of(one.topic) is None))
+            replace(step, bindings=tuple(binding for binding in step.bindings if place_of(binding.topic) is None))
             for step in route.steps
         )
-        return replace(route, topics=tuple(one for one in route.topics if place_of(one) is None), steps=steps), queues
+        return replace(
+            route, topics=tuple(topic for topic in route.topics if place_of(topic) is None), steps=steps
+        ), queues
 
     async def deliver(
         self, queues: Sequence[str], exchange: str, routing_key: str, records: Sequence[types_pb2.Record], limit_ms: int
@@ -101,8 +103,10 @@ class TransientQueueBridge:
         """Convert records to AMQP messages published to `exchange`, as (envelope, record) pairs. Expired records are
         skipped.
         """
-        known = self._context.cluster.image.exchanges.get(exchange)
-        route = route_of(local_name(exchange) if known is None else exchange_of(known).name, routing_key)
+        exchange_record = self._context.cluster.image.exchanges.get(exchange)
+        route = route_of(
+            local_name(exchange) if exchange_record is None else exchange_of(exchange_record).name, routing_key
+        )
         messages = []
         try:
             for record in records:

@@ -122,8 +122,8 @@ class Directory:
         if (homes := self._homes.get(queue)) is None:
             return None
         current = self._vhost_incarnation(queue)
-        found = (home for home in homes.values() if home.node != self.me and home.vhost_incarnation == current)
-        return max(found, key=lambda home: (home.born, home.node), default=None)
+        candidates = (home for home in homes.values() if home.node != self.me and home.vhost_incarnation == current)
+        return max(candidates, key=lambda home: (home.born, home.node), default=None)
 
     def is_announced(self, queue: str) -> bool:
         """Return whether any node has announced a queue of this name, in whichever incarnation of its virtual host."""

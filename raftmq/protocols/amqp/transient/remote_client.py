@@ -110,7 +110,8 @@ class RemoteQueue:
             QueueOperation.RECEIVE, worker=worker, attempt_id=attempt, count=count, wait_ms=wait_ms, **demand._asdict()
         )
         taken = [
-            Message(Envelope.parse(one.envelope), one.body, one.deliveries, one.token) for one in response.messages
+            Message(Envelope.parse(message.envelope), message.body, message.deliveries, message.token)
+            for message in response.messages
         ]
         return ReceiveResult(taken, response.count, late)
 

@@ -222,15 +222,15 @@ class RemoteQueueServer:
 
     def _settle(self, settlement: Settlement, tokens: list[bytes]) -> int:
         """Acknowledge, reject or requeue messages, and return how many of their leases had expired."""
-        found: dict[MemoryQueue, list[Message]] = {}
+        messages_by_queue: dict[MemoryQueue, list[Message]] = {}
         late = 0
         for token in tokens:
             consumer = self._by_name.get(token[:_NAME_BYTES])
             if consumer is None:
                 late += 1
             elif (message := consumer.held.pop(token, None)) is not None:
-                found.setdefault(consumer.queue, []).append(message)
-        for queue, messages in found.items():
+                messages_by_queue.setdefault(consumer.queue, []).append(message)
+        for queue, messages in messages_by_queue.items():
             queue.settle(settlement, messages)
         return late
 

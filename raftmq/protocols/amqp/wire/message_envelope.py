@@ -41,16 +41,16 @@ def read_properties(written: bytes) -> Properties:
     """Split the encoded properties of a message. Raise AmqpError if they do not match their flags."""
     flags = int.from_bytes(written[:2], "big")
     at = 2
-    found: Properties = {}
+    properties: Properties = {}
     for name, size in _present(flags):
         if size == _SHORT:
             at, size = at + 1, written[at] if at < len(written) else 0
         elif size == _TABLE:
             at, size = at + 4, int.from_bytes(written[at : at + 4], "big")
-        found[name] = written[at : (at := at + size)]
+        properties[name] = written[at : (at := at + size)]
     if at != len(written) or flags & 3:
         raise malformed("the message's properties do not match its property flags")
-    return found
+    return properties
 
 
 @lru_cache(256)
@@ -97,13 +97,13 @@ class Envelope:
         self.route = route
         self.written = written
         self.size = len(route) + len(written)
-        self.properties = found = read_properties(written)
-        table = found.get("headers", b"")
+        self.properties = properties = read_properties(written)
+        table = properties.get("headers", b"")
         self.headers: Mapping[str, Any] = (
             small_table(table) if len(table) <= SMALL_BYTES else field_tables.table_of(table)
         )
-        self.priority = found["priority"][0] if "priority" in found else 0
-        self.ttl_ms = _ttl_ms(found["expiration"]) if "expiration" in found else None
+        self.priority = properties["priority"][0] if "priority" in properties else 0
+        self.ttl_ms = _ttl_ms(properties["expiration"]) if "expiration" in properties else None
         self.as_record: tuple[bool, bytes] | None = None
         """A cache that belongs to the module ``record_mapping``."""
 

@@ -102,13 +102,15 @@ class AclHandlers:
                 async for principal in paced(
                     list(left) if wanted.principal_filter is None else [wanted.principal_filter]
                 ):
-                    if found := {binding for binding in left.get(principal, ()) if matches(wanted, binding)}:
-                        left[principal] = [binding for binding in left[principal] if binding not in found]
-                        matched[-1] += sorted(found)
+                    if matching := {binding for binding in left.get(principal, ()) if matches(wanted, binding)}:
+                        left[principal] = [binding for binding in left[principal] if binding not in matching]
+                        matched[-1] += sorted(matching)
             await _remove(list(chain.from_iterable(matched)), session)
         except RaftmqError as error:
             return {"filter_results": [admin_error(error)] * len(filters)}
-        return {"filter_results": [{"matching_acls": [binding._asdict() for binding in found]} for found in matched]}
+        return {
+            "filter_results": [{"matching_acls": [binding._asdict() for binding in bindings]} for bindings in matched]
+        }
 
     async def _bindings(self, session: Session) -> dict[str, list[AclBinding]]:
         """Return all ACL rules as Kafka ACL bindings by principal, including rules just added through another node."""

@@ -123,12 +123,12 @@ class AdminHandlers:
                 "error_message": "raftmq has no separate controller endpoints: request the broker endpoints",
                 "endpoint_type": request.endpoint_type,
             }
-        known = await metadata_of(session)
-        brokers = brokers_of(known, self._address_of, fenced=request.include_fenced_brokers)
+        metadata = await metadata_of(session)
+        brokers = brokers_of(metadata, self._address_of, fenced=request.include_fenced_brokers)
         reached = {broker["node_id"] for broker in brokers if not broker["is_fenced"]}
         return {
-            "cluster_id": known.header.cluster_id,
-            "controller_id": controller_of(known, reached),
+            "cluster_id": metadata.header.cluster_id,
+            "controller_id": controller_of(metadata, reached),
             "brokers": [{"broker_id": broker["node_id"], **broker} for broker in brokers],
             "cluster_authorized_operations": authorized_operations(
                 session, Resource.CLUSTER, requested=request.include_cluster_authorized_operations

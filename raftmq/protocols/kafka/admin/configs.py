@@ -105,7 +105,9 @@ class ConfigHandlers:
             return changes | {config.name: config.value for config in resource.configs or ()}
 
         def group_changes_of(resource: request_types.AlterConfigsResource) -> Changes:
-            return dict.fromkeys(share_configs.DEFAULTS) | {one.name: one.value for one in resource.configs or ()}
+            return dict.fromkeys(share_configs.DEFAULTS) | {
+                config.name: config.value for config in resource.configs or ()
+            }
 
         return await _alter_each(request, session, changes_of, group_changes_of, self._share_groups)
 

@@ -40,18 +40,18 @@ class ScramHandlers:
             listed = await session.call(rpc_methods.LIST_USERS, access_pb2.ListUsersRequest())
         except RaftmqError as error:
             return admin_error(error)
-        known = {
+        credentials_by_user = {
             user.name: {
                 "credential_infos": [
-                    {"mechanism": _NUMBERS[one.mechanism], "iterations": one.iterations}
-                    for one in user.scram_credentials
+                    {"mechanism": _NUMBERS[credential.mechanism], "iterations": credential.iterations}
+                    for credential in user.scram_credentials
                 ]
             }
             for user in listed.users
             if user.scram_credentials
         }
-        names = dict.fromkeys(user.name for user in request.users) if request.users else known
-        return {"results": [{"user": name, **known.get(name, _NO_CREDENTIALS)} for name in names]}
+        names = dict.fromkeys(user.name for user in request.users) if request.users else credentials_by_user
+        return {"results": [{"user": name, **credentials_by_user.get(name, _NO_CREDENTIALS)} for name in names]}
 
     async def alter_user_scram_credentials(
         self, request: request_types.AlterUserScramCredentials, _version: int, session: Session
@@ -75,7 +75,7 @@ async def _alter(
     upserted: Sequence[request_types.AlterUserScramCredentialsUpsertion],
     session: Session,
 ) -> Response:
-    mechanisms = [*deleted, *(one.mechanism for one in upserted)]
+    mechanisms = [*deleted, *(upsertion.mechanism for upsertion in upserted)]
     if not _MECHANISMS.keys() >= set(mechanisms):
         message = "the mechanism must be SCRAM-SHA-256 or SCRAM-SHA-512"
         return {"error_code": ErrorCode.UNSUPPORTED_SASL_MECHANISM, "error_message": message}
@@ -84,7 +84,7 @@ async def _alter(
         return {"error_code": ErrorCode.DUPLICATE_RESOURCE, "error_message": message}
     change = access_pb2.AlterScramCredentialsRequest(
         name=name,
-        verifiers=[_verifier(one) for one in upserted],
+        verifiers=[_verifier(upsertion) for upsertion in upserted],
         deleted_mechanisms=[_MECHANISMS[number] for number in deleted],
     )
     try:

@@ -129,25 +129,25 @@ def read(configs: Iterable[tuple[str, str | None]], replicas: int, before: str =
         for name in OF_COMPACTION:
             if name in stored and not _is_default(name, _value(name, stored[name], replicas)):
                 wanted.setdefault(name, stored[name])  # it may have been stored before it could take effect
-    found: dict[str, Value] = {}
+    settings: dict[str, Value] = {}
     for name, given in wanted.items():
         stored.pop(name, None)
         if given is None:
             if name in NAMES or name in _OWN:  # as in Kafka, deleting an unknown config is not an error
-                found[_setting(name).name] = _setting(name).default
+                settings[_setting(name).name] = _setting(name).default
             continue
         text = ",".join(list_items(given)) if is_list(name) else given.strip()
         if name in STORED:
             stored[name] = _checked(name, text)
             continue
-        value = found[_setting(name).name] = _value(name, text, replicas)
+        value = settings[_setting(name).name] = _value(name, text, replicas)
         # The default of a setting with `zero_is_default` depends on the cluster, so its value proves nothing.
         if name in NAMES and (_is_default(name, value) or _setting(name).zero_is_default or _text(name, value) != text):
             stored[name] = text
     # On its own, a change of `min_in_sync_replicas` would drop the stored value.
     if stored != kept(before) or (MIN_IN_SYNC in wanted and MIN_IN_SYNC in stored):
-        found["kafka_settings"] = " ".join(f"{name}={value}" for name, value in sorted(stored.items()))
-    return found
+        settings["kafka_settings"] = " ".join(f"{name}={value}" for name, value in sorted(stored.items()))
+    return settings
 
 
 def _checked(name: str, text: str) -> str:
@@ -167,8 +167,8 @@ def _setting(name: str) -> Setting:
     if name in NAMES:
         return TOPIC_SETTINGS[NAMES[name]]
     if name not in _OWN:
-        known = ", ".join([*NAMES, *_OWN])
-        raise InvalidArgument(f"invalid topic config {name}; use one of Kafka's topic configs, or one of {known}")
+        names = ", ".join([*NAMES, *_OWN])
+        raise InvalidArgument(f"invalid topic config {name}; use one of Kafka's topic configs, or one of {names}")
     return _OWN[name]
 
 
@@ -275,7 +275,7 @@ def describe(topic: broker_pb2.TopicInfo, policy: TopicPolicy = _DEFAULT_POLICY)
 
     A config counts as the topic's own if a Kafka client has set it, or if it differs from the default in `policy`.
     """
-    found: list[dict[str, Any]] = []
+    entries: list[dict[str, Any]] = []
     settings: Mapping[str, Value] = TOPIC_SETTINGS.given(topic, strict=False)
     stored = kept(topic.kafka_settings)
     for name in (*NAMES, *_OWN):
@@ -289,11 +289,11 @@ def describe(topic: broker_pb2.TopicInfo, policy: TopicPolicy = _DEFAULT_POLICY)
             is_own = value not in (setting.default, getattr(policy, setting.name, None))
             is_own &= not (name == MIN_IN_SYNC and value == majority(topic.replication_factor))
         kind = _TYPES.get(name, ConfigType.LONG) if name in NAMES else ConfigType.STRING
-        found.append(_entry(name, text, kind, is_own=is_own) | {"documentation": setting.help})
+        entries.append(_entry(name, text, kind, is_own=is_own) | {"documentation": setting.help})
     for name, config in STORED.items():
         if (shown := stored.get(name, config.default)) is not None:
-            found.append(_entry(name, shown, config.type, is_own=name in stored))
-    return found
+            entries.append(_entry(name, shown, config.type, is_own=name in stored))
+    return entries
 
 
 def _entry(name: str, text: str, kind: ConfigType, *, is_own: bool) -> dict[str, Any]:

@@ -59,9 +59,9 @@ class TopicHandlers:
 
     async def metadata(self, request: request_types.Metadata, version: int, session: Session) -> Response:
         wants_all = request.topics is None or (version == 0 and not request.topics)
-        known = await metadata_of(session, None if wants_all else _names(request.topics or (), session))
-        by_name = {topic.name: topic for topic in known.topics if not topic.internal}
-        brokers = brokers_of(known, self._address_of)
+        cluster_metadata = await metadata_of(session, None if wants_all else _names(request.topics or (), session))
+        by_name = {topic.name: topic for topic in cluster_metadata.topics if not topic.internal}
+        brokers = brokers_of(cluster_metadata, self._address_of)
         reached = {broker["node_id"] for broker in brokers}
 
         def described(topic: broker_pb2.TopicInfo) -> Response:
@@ -75,16 +75,16 @@ class TopicHandlers:
             by_id = {_uuid(topic): topic for topic in by_name.values()}
             topics = []
             async for wanted in paced(request.topics):
-                found = by_name.get(wanted.name) if wanted.name is not None else by_id.get(wanted.topic_id)
-                if found is not None:
-                    topics.append(described(found))
+                existing_topic = by_name.get(wanted.name) if wanted.name is not None else by_id.get(wanted.topic_id)
+                if existing_topic is not None:
+                    topics.append(described(existing_topic))
                 else:
                     code = await self._missing(wanted.name, request.allow_auto_topic_creation, session)
                     topics.append({"error_code": code, "name": wanted.name or "", "topic_id": wanted.topic_id})
         return {
             "brokers": brokers,
-            "cluster_id": known.header.cluster_id,
-            "controller_id": controller_of(known, reached),
+            "cluster_id": cluster_metadata.header.cluster_id,
+            "controller_id": controller_of(cluster_metadata, reached),
             "topics": topics,
             "cluster_authorized_operations": authorized_operations(
                 session, Resource.CLUSTER, requested=request.include_cluster_authorized_operations
@@ -148,10 +148,10 @@ class TopicHandlers:
         # Topics that are created concurrently share the controller's log entries, and elect their leaders together.
         responses: list[Response] = []
         for first in range(0, len(wanted), SIDE_BY_SIDE):
-            each = (
+            creations = (
                 respond_each([topic], ("name",), create_or_exists) for topic in wanted[first : first + SIDE_BY_SIDE]
             )
-            responses += chain.from_iterable(await asyncio.gather(*each))
+            responses += chain.from_iterable(await asyncio.gather(*creations))
         return {"topics": responses}
 
     async def create_partitions(
@@ -179,8 +179,8 @@ class TopicHandlers:
         wanted += [SimpleNamespace(name=topic.name, topic_id=topic.topic_id) for topic in request.topics or ()]
         names: dict[UUID, str] = {}
         if any(topic.name is None for topic in wanted):
-            known = await metadata_of(session, _names(wanted, session))
-            names = {_uuid(topic): topic.name for topic in known.topics if not topic.internal}
+            metadata = await metadata_of(session, _names(wanted, session))
+            names = {_uuid(topic): topic.name for topic in metadata.topics if not topic.internal}
 
         async def delete(topic: SimpleNamespace) -> Response:
             deletion = admin_pb2.DeleteTopicRequest(name=topic.name, protocol=KAFKA)
@@ -239,7 +239,10 @@ def _assignments(
     """Translate Kafka's replica assignments to raftmq's. A negative broker id becomes 0, which is also invalid but fits
     the unsigned field.
     """
-    return [admin_pb2.ReplicaAssignment(node_ids=[max(node, 0) for node in one.broker_ids or ()]) for one in wanted]
+    return [
+        admin_pb2.ReplicaAssignment(node_ids=[max(node, 0) for node in assignment.broker_ids or ()])
+        for assignment in wanted
+    ]
 
 
 def _names(topics: Iterable[request_types.MetadataTopic | SimpleNamespace], session: Session) -> list[str]:
@@ -257,34 +260,34 @@ async def metadata_of(session: Session, topics: Sequence[str] | None = ()) -> br
     if topics is not None:
         request.topics.extend(topics or [""])  # An empty list would ask for all.
     for _ in range(POLLS_MAX):
-        known = await session.call(rpc_methods.GET_METADATA, request)
-        if not all(node.fenced for node in known.nodes):
+        metadata = await session.call(rpc_methods.GET_METADATA, request)
+        if not all(node.fenced for node in metadata.nodes):
             break
         await asyncio.sleep(POLL_S)
-    return known
+    return metadata
 
 
 def brokers_of(
-    known: broker_pb2.GetMetadataResponse, address_of: Callable[[NodeId], Address | None], *, fenced: bool = False
+    metadata: broker_pb2.GetMetadataResponse, address_of: Callable[[NodeId], Address | None], *, fenced: bool = False
 ) -> list[dict[str, Any]]:
     """List the nodes that have a Kafka address as Kafka brokers. Fenced nodes are included only if `fenced` is set."""
-    found: list[dict[str, Any]] = []
-    for node in known.nodes:
+    brokers: list[dict[str, Any]] = []
+    for node in metadata.nodes:
         address = address_of(NodeId(node.node_id)) if fenced or not node.fenced else None
         if address is not None:
             host, port = address
             broker = {"node_id": node.node_id, "host": host, "port": port, "rack": node.rack or None}
-            found.append(broker | {"is_fenced": node.fenced})
-    return found
+            brokers.append(broker | {"is_fenced": node.fenced})
+    return brokers
 
 
-def controller_of(known: broker_pb2.GetMetadataResponse, reached: Collection[int]) -> int:
+def controller_of(metadata: broker_pb2.GetMetadataResponse, reached: Collection[int]) -> int:
     """Return the node id to advertise as the Kafka controller. Any node will do, because all forward controller
     requests.
 
     While nodes start there may be no controller, and some clients would then wait for minutes.
     """
-    return known.controller_node_id if known.controller_node_id in reached else min(reached, default=-1)
+    return metadata.controller_node_id if metadata.controller_node_id in reached else min(reached, default=-1)
 
 
 async def respond_each(

@@ -58,10 +58,10 @@ class TransactionToolHandlers:
     ) -> Response:
         async def describe(topic: str, index: int) -> Response:
             try:
-                found = [producer async for producer in _producers(session, topic, index)]
+                producers = [producer async for producer in _producers(session, topic, index)]
             except RaftmqError as error:
                 return {"partition_index": index, "error_code": topic_code(error), "error_message": error.message}
-            return {"partition_index": index, "active_producers": found}
+            return {"partition_index": index, "active_producers": producers}
 
         return {"topics": await each_partition(request.topics, "partition_indexes", describe)}
 
@@ -71,13 +71,13 @@ class TransactionToolHandlers:
         """List the transactions that this node coordinates. Tools query every node."""
         unknown = [name for name in request.state_filters or () if name not in STATES]
         wanted = [STATES[name] for name in request.state_filters or () if name in STATES]
-        found: list[transactions_pb2.TransactionListing] = []
+        listings: list[transactions_pb2.TransactionListing] = []
         try:
             session.authorize(rpc_methods.LIST_TRANSACTIONS, transactions_pb2.ListTransactionsRequest())
             for number in self._coordinated() if wanted or not unknown else ():
                 query = transactions_pb2.ListTransactionsRequest(coordinator=number, states=wanted)
-                found += (await session.call(rpc_methods.LIST_TRANSACTIONS, query)).transactions
-            found = await _chosen(found, request)
+                listings += (await session.call(rpc_methods.LIST_TRANSACTIONS, query)).transactions
+            listings = await _chosen(listings, request)
         except InvalidArgument:
             return {"error_code": ErrorCode.INVALID_REGULAR_EXPRESSION}
         except RaftmqError as error:
@@ -88,8 +88,12 @@ class TransactionToolHandlers:
         return {
             "unknown_state_filters": unknown,
             "transaction_states": [
-                {"transactional_id": one.id, "producer_id": one.producer_id, "transaction_state": _NAMES[one.state]}
-                for one in found
+                {
+                    "transactional_id": listing.id,
+                    "producer_id": listing.producer_id,
+                    "transaction_state": _NAMES[listing.state],
+                }
+                for listing in listings
             ],
         }
 
@@ -171,13 +175,13 @@ async def _abort_through_coordinator(marker: request_types.WriteTxnMarkersMarker
         if marker.transaction_result:
             raise InvalidArgument("WriteTxnMarkers can only abort a transaction; only its coordinator can commit it")
         query = transactions_pb2.ListTransactionsRequest(states=[OPEN, *ENDING])
-        for known in (await session.call(rpc_methods.LIST_TRANSACTIONS, query)).transactions:
-            if known.producer_id != marker.producer_id:
+        for listing in (await session.call(rpc_methods.LIST_TRANSACTIONS, query)).transactions:
+            if listing.producer_id != marker.producer_id:
                 continue
-            if known.state in ENDING:
+            if listing.state in ENDING:
                 return ErrorCode.CONCURRENT_TRANSACTIONS  # it is decided, and the marker is on its way
-            if known.producer_epoch == marker.producer_epoch:
-                abort = transactions_pb2.AbortTransactionRequest(id=known.id)
+            if listing.producer_epoch == marker.producer_epoch:
+                abort = transactions_pb2.AbortTransactionRequest(id=listing.id)
                 await session.call(rpc_methods.ABORT_TRANSACTION, abort)
                 return ErrorCode.NONE
     except RaftmqError as error:
@@ -197,33 +201,35 @@ async def _producers(session: Session, topic: str, index: int, only: int = 0) ->
         query.after.CopyFrom(response.next)
 
 
-def _producer(known: broker_pb2.ProducerInfo) -> dict[str, Any]:
-    found: dict[str, Any] = {"producer_id": known.producer_id, "producer_epoch": known.producer_epoch}
-    if known.HasField("last_appended"):
-        found["last_sequence"] = known.last_sequence % SEQUENCES
-        found["last_timestamp"] = known.last_appended.ToMilliseconds()
-    if known.HasField("transaction_first_offset"):
-        found["current_txn_start_offset"] = known.transaction_first_offset
-    return found
+def _producer(info: broker_pb2.ProducerInfo) -> dict[str, Any]:
+    fields: dict[str, Any] = {"producer_id": info.producer_id, "producer_epoch": info.producer_epoch}
+    if info.HasField("last_appended"):
+        fields["last_sequence"] = info.last_sequence % SEQUENCES
+        fields["last_timestamp"] = info.last_appended.ToMilliseconds()
+    if info.HasField("transaction_first_offset"):
+        fields["current_txn_start_offset"] = info.transaction_first_offset
+    return fields
 
 
-def _described(found: transactions_pb2.DescribeTransactionResponse) -> dict[str, Any]:
-    known = found.transaction
+def _described(response: transactions_pb2.DescribeTransactionResponse) -> dict[str, Any]:
+    listing = response.transaction
     topics: dict[str, list[int]] = {}
-    for partition in found.partitions:
+    for partition in response.partitions:
         topics.setdefault(partition.topic, []).append(partition.partition)
     state = {
-        "transaction_state": _NAMES[known.state],
-        "transaction_timeout_ms": found.timeout.ToMilliseconds(),
-        "producer_id": known.producer_id,
-        "producer_epoch": known.producer_epoch,
+        "transaction_state": _NAMES[listing.state],
+        "transaction_timeout_ms": response.timeout.ToMilliseconds(),
+        "producer_id": listing.producer_id,
+        "producer_epoch": listing.producer_epoch,
         "topics": [{"topic": name, "partitions": numbers} for name, numbers in topics.items()],
     }
-    return state | ({"transaction_start_time_ms": found.started_at.ToMilliseconds()} if known.state == OPEN else {})
+    return state | (
+        {"transaction_start_time_ms": response.started_at.ToMilliseconds()} if listing.state == OPEN else {}
+    )
 
 
 async def _chosen(
-    found: Sequence[transactions_pb2.TransactionListing], request: request_types.ListTransactions
+    listings: Sequence[transactions_pb2.TransactionListing], request: request_types.ListTransactions
 ) -> list[transactions_pb2.TransactionListing]:
     """Filter transactions by the producer ids, duration and id pattern of a ListTransactions request.
 
@@ -232,14 +238,16 @@ async def _chosen(
     pattern = None
     if request.transactional_id_pattern:
         try:
-            pattern = TopicPattern(request.transactional_id_pattern, frozenset("".join(one.id for one in found)))
+            pattern = TopicPattern(
+                request.transactional_id_pattern, frozenset("".join(listing.id for listing in listings))
+            )
         except ValueError as error:
             raise InvalidArgument(str(error), field="pattern") from None
     producers = set(request.producer_id_filters or ())
     return [
-        one
-        async for one in paced(found)
-        if (not producers or one.producer_id in producers)
-        and (request.duration_filter < 0 or one.open_for.ToMilliseconds() > request.duration_filter)
-        and (pattern is None or pattern.matches(one.id))
+        listing
+        async for listing in paced(listings)
+        if (not producers or listing.producer_id in producers)
+        and (request.duration_filter < 0 or listing.open_for.ToMilliseconds() > request.duration_filter)
+        and (pattern is None or pattern.matches(listing.id))
     ]

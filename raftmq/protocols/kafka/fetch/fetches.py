@@ -143,9 +143,9 @@ class _Records:
             pieces.append(kafka_batch.write_gap(next_offset, fetched.bounds.term))
         self.size += sum(map(len, pieces[begin:]))
         self.next_offset = next_offset
-        for one in fetched.aborted:
-            if one.first_offset < next_offset:
-                self.aborted.add((one.first_offset, one.producer_id))
+        for transaction in fetched.aborted:
+            if transaction.first_offset < next_offset:
+                self.aborted.add((transaction.first_offset, transaction.producer_id))
 
 
 class _Fetch:
@@ -304,28 +304,28 @@ class _Fetch:
         key = ReadKey(partition.group, offset, self._sight, is_in_log)
         try:
             if (read := reads.get(key)) is None:
-                found = self._start_read(partition, key, room)
+                readout = self._start_read(partition, key, room)
             elif read.task.done():
                 if read.task.exception() is None and not self._admit(read.task.result()):
                     return  # the next request collects it
                 reads.drop(key)
                 partition.is_slow = read.is_slow
-                found = read.task.result()
+                readout = read.task.result()
             else:
                 self._await_read(partition, read)
                 return
         except RaftmqError as error:
             self._fail(partition, error)
             return
-        if found is not None and self._admit(found):
-            self._take(partition, found, offset, room)
+        if readout is not None and self._admit(readout):
+            self._take(partition, readout, offset, room)
 
-    def _admit(self, found: Readout) -> bool:
-        """Return whether the first batch of `found` may join the response. If not, the response counts as full.
+    def _admit(self, readout: Readout) -> bool:
+        """Return whether the first batch of `readout` may join the response. If not, the response counts as full.
 
         Only the first batch of a whole response may exceed its limit (KIP-74).
         """
-        if self.size and found.encoded and self.size + sum(map(len, found.encoded[0])) > self._max_bytes:
+        if self.size and readout.encoded and self.size + sum(map(len, readout.encoded[0])) > self._max_bytes:
             self._max_bytes = self.size
             self._is_due = True
             return False
@@ -341,8 +341,8 @@ class _Fetch:
             cached = None  # the read waits for memory
         if cached is not None:
             self._encoder = self._encoder or Encoder()
-            if (found := self._encoder.encode(cached, by_log=by_log)) is not None:
-                return found
+            if (readout := self._encoder.encode(cached, by_log=by_log)) is not None:
+                return readout
         reads = self._session.reads
         memory = Reservation(self._local.budget, Purpose.RESPONSES)
         is_promised = self._expected and self.size + sum(self._expected.values()) >= self._max_bytes
@@ -359,16 +359,16 @@ class _Fetch:
         read.notify = partial(self._note_change, partition)
         self._reading[partition] = read
 
-    def _take(self, partition: FetchPartition, found: Readout, offset: Offset, room: int) -> None:
+    def _take(self, partition: FetchPartition, readout: Readout, offset: Offset, room: int) -> None:
         records = self._records.get(partition) or _Records(offset)
         left = self._max_bytes - self.size
         self.size -= records.size
-        records.add(found, room, left)
+        records.add(readout, room, left)
         self.size += records.size
         self._memory.resize(self.size)
         if records.size:
             self._records[partition] = records
-        bounds = found.fetched.bounds
+        bounds = readout.fetched.bounds
         if records.next_offset < (bounds.last_stable_offset if self._is_committed else bounds.high_watermark):
             self._is_due = True
         elif self.size < self._min_bytes:

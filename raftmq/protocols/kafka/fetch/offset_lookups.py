@@ -55,12 +55,12 @@ class OffsetLookups:
                     bounds.high_watermark = bounds.last_stable_offset
                 if at in (LATEST, EARLIEST):
                     return response | {"offset": bounds.high_watermark if at == LATEST else bounds.log_start_offset}
-                found = await self._find(topic, bounds, at)
+                offset_and_time = await self._find(topic, bounds, at)
             except RaftmqError as error:
                 return {"partition_index": index, "error_code": reading_code(error)}
-            if found is None or found[0] >= bounds.high_watermark:
+            if offset_and_time is None or offset_and_time[0] >= bounds.high_watermark:
                 return response
-            return response | {"offset": found[0], "timestamp": found[1]}
+            return response | {"offset": offset_and_time[0], "timestamp": offset_and_time[1]}
 
         return {"topics": await each_partition(request.topics, "partitions", lookup)}
 
@@ -70,9 +70,9 @@ class OffsetLookups:
         This is the first record at or after `at_ms` or, if `at_ms` is `NEWEST`, the one with the highest timestamp.
         Raise NotLeader if another node leads the partition.
         """
-        found = self._view.topic(topic)
-        group = self._view.partition(found, bounds.partition).group
-        by_log = has_time_of_append(found.settings.kafka_settings)
+        topic_record = self._view.topic(topic)
+        group = self._view.partition(topic_record, bounds.partition).group
+        by_log = has_time_of_append(topic_record.settings.kafka_settings)
 
         async def read(offset: Offset, max_bytes: int) -> Sequence[BatchRow]:
             return (
@@ -91,7 +91,7 @@ class OffsetLookups:
                     last = await last_batch(read, start, end)
                     at_ms = 0 if last is None else last.wall_ms
                 index = self._indexes.of(group)
-                ahead_ms = timestamp_ahead_ms(found.settings.kafka_settings)
+                ahead_ms = timestamp_ahead_ms(topic_record.settings.kafka_settings)
                 return await first_since(read, start, end, at_ms, by_log=by_log, index=index, ahead_ms=ahead_ms)
         except TimeoutError:
             raise DeadlineExceeded("the search for an offset by timestamp timed out") from None
@@ -108,9 +108,9 @@ class OffsetLookups:
             index = partition.partition
             try:
                 wanted = broker_pb2.ListOffsetsRequest(topic=topic, partitions=[index])
-                (found,) = (await session.call(rpc_methods.LIST_OFFSETS, wanted)).partitions
+                (bounds,) = (await session.call(rpc_methods.LIST_OFFSETS, wanted)).partitions
             except RaftmqError as error:
                 return {"partition": index, "error_code": reading_code(error)}
-            return {"partition": index, "leader_epoch": partition.leader_epoch, "end_offset": found.high_watermark}
+            return {"partition": index, "leader_epoch": partition.leader_epoch, "end_offset": bounds.high_watermark}
 
         return {"topics": await each_partition(request.topics, "partitions", lookup, name="topic")}

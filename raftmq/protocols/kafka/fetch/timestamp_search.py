@@ -90,8 +90,10 @@ class TimeIndex:
         if at is None:
             del spans[-1]
             return
-        one, other = spans[at : at + 2]
-        spans[at : at + 2] = [_Span(one.begin, other.end, max(one.latest_ms, other.latest_ms), one.size + other.size)]
+        span, other = spans[at : at + 2]
+        spans[at : at + 2] = [
+            _Span(span.begin, other.end, max(span.latest_ms, other.latest_ms), span.size + other.size)
+        ]
 
 
 class TimeIndexes:
@@ -128,8 +130,8 @@ async def first_since(
         latest = [_latest_ms(batch, by_log) for batch in batches]
         index.add(_Span(low, batches[-1].next_offset, max(latest), sum(len(batch.payload) for batch in batches)))
         for batch, latest_ms in zip(batches, latest, strict=True):
-            if latest_ms >= at_ms and (found := _first_in(batch, low, at_ms, by_log)) is not None:
-                return found
+            if latest_ms >= at_ms and (offset_and_time := _first_in(batch, low, at_ms, by_log)) is not None:
+                return offset_and_time
         low = batches[-1].next_offset
     return None
 
@@ -156,7 +158,7 @@ async def last_batch(read: Read, start: Offset, end: Offset) -> BatchRow | None:
 
     This takes one read, or a binary search if log compaction has removed the records at the end.
     """
-    found = None
+    last = None
     low = start
     high = end
     middle = Offset(end - 1)
@@ -165,10 +167,10 @@ async def last_batch(read: Read, start: Offset, end: Offset) -> BatchRow | None:
         if batch is None:
             high = middle
         else:
-            found = batch
+            last = batch
             low = batch.next_offset
         middle = Offset((low + high) // 2)
-    return found
+    return last
 
 
 @dataclass(slots=True)
@@ -194,22 +196,24 @@ class NewestRecords:
     async def find(self, partition: GroupId, read: Read, start: Offset, end: Offset) -> tuple[Offset, int] | None:
         """Return the offset and timestamp of the first record with the highest timestamp in [`start`, `end`), or
         None."""
-        known = self._known.get(partition)
-        if is_new := known is None or known.begin < start:  # the newest one is deleted, or may be
+        cached = self._known.get(partition)
+        if is_new := cached is None or cached.begin < start:  # the newest one is deleted, or may be
             if len(self._known) >= PARTITIONS_MAX:
                 self._known.clear()
-            known = self._known[partition] = _Newest(start)
-        while known.scanned_until < end and (batches := await read(known.scanned_until, AT_ONCE_BYTES)):
+            cached = self._known[partition] = _Newest(start)
+        while cached.scanned_until < end and (batches := await read(cached.scanned_until, AT_ONCE_BYTES)):
             for batch in batches:
-                if (time_ms := _latest_ms(batch)) > known.time_ms:
-                    known.begin = max(batch.base_offset, start)
-                    known.time_ms = time_ms
-                known.scanned_until = batch.next_offset
-        if known.begin < 0:
+                if (time_ms := _latest_ms(batch)) > cached.time_ms:
+                    cached.begin = max(batch.base_offset, start)
+                    cached.time_ms = time_ms
+                cached.scanned_until = batch.next_offset
+        if cached.begin < 0:
             return None
-        found = [one for batch in await read(known.begin, 1) for one in _times_in(batch, start)]
-        newest = max(found, key=lambda one: (one[1], -one[0]), default=None)
-        if not is_new and (newest is None or newest[1] < known.time_ms):  # replaced by a record with an earlier time
+        times = [
+            offset_and_time for batch in await read(cached.begin, 1) for offset_and_time in _times_in(batch, start)
+        ]
+        newest = max(times, key=lambda offset_and_time: (offset_and_time[1], -offset_and_time[0]), default=None)
+        if not is_new and (newest is None or newest[1] < cached.time_ms):  # replaced by a record with an earlier time
             del self._known[partition]
             return await self.find(partition, read, start, end)
         return newest
@@ -228,7 +232,7 @@ def _first_in(batch: BatchRow, start: Offset, at_ms: int, by_log: bool) -> tuple
     if by_log:
         first = next(_times_in(batch, start), None) if batch.span else (max(batch.base_offset, start), 0)
         return None if first is None else (first[0], batch.wall_ms)
-    return next((found for found in _times_in(batch, start) if found[1] >= at_ms), None)
+    return next((offset_and_time for offset_and_time in _times_in(batch, start) if offset_and_time[1] >= at_ms), None)
 
 
 def _times_in(batch: BatchRow, start: Offset) -> Iterator[tuple[Offset, int]]:

@@ -90,12 +90,16 @@ class GroupHandlers:
         except GroupError:
             self.forget(name)
             raise
-        found = self._groups.get(name)
-        if found is not None and found.term == term:
-            return found
+        cached_group = self._groups.get(name)
+        if cached_group is not None and cached_group.term == term:
+            return cached_group
         self.forget(name)
-        known = self._coordinators.known(name)
-        group = ClassicGroup() if known is None or known.classic is None else from_log(known.classic, _now())
+        logged_group = self._coordinators.known(name)
+        group = (
+            ClassicGroup()
+            if logged_group is None or logged_group.classic is None
+            else from_log(logged_group.classic, _now())
+        )
         group.term = term
         if joins or group.members:
             self._groups[name] = group
@@ -107,8 +111,8 @@ class GroupHandlers:
         """Unload a consumer group that was deleted or has moved to another coordinator. Its pending requests fail with
         NOT_COORDINATOR.
         """
-        if (found := self._groups.pop(name, None)) is not None:
-            found.end(GroupError(ErrorCode.NOT_COORDINATOR))
+        if (group := self._groups.pop(name, None)) is not None:
+            group.end(GroupError(ErrorCode.NOT_COORDINATOR))
         if (timer := self._timers.pop(name, None)) is not None:
             timer.cancel()
 
@@ -157,8 +161,8 @@ class GroupHandlers:
         if self._coordinators.image.cluster_version < KAFKA:
             return
         members = to_log(group)
-        known = self._coordinators.known(name)
-        if members != (None if known is None else known.classic):
+        logged_group = self._coordinators.known(name)
+        if members != (None if logged_group is None else logged_group.classic):
             await self._coordinators.change(name, SetClassic(members))
 
     # -- switching between the protocols -----------------------------------------------------------------------------
@@ -180,8 +184,8 @@ class GroupHandlers:
         self._paused[name, member.member_id] = _now() + member.session_timeout_ms / 1000
 
     async def _remove_predecessor(self, name: GroupName, instance_id: str) -> None:
-        known = self._coordinators.known(name)
-        for member in [] if known is None else list(known.members.values()):
+        logged_group = self._coordinators.known(name)
+        for member in [] if logged_group is None else list(logged_group.members.values()):
             if member.instance_id == instance_id and (name, member.member_id) in self._paused:
                 with suppress(UnknownMember):
                     await self._coordinators.change(name, Leave(member.member_id))
@@ -252,8 +256,8 @@ class GroupHandlers:
         """
         if request.group_instance_id and request.protocol_type == CONSUMER_PROTOCOL:
             await self._remove_predecessor(name, request.group_instance_id)
-        known = self._coordinators.known(name)
-        if known is None or not known.members:
+        logged_group = self._coordinators.known(name)
+        if logged_group is None or not logged_group.members:
             return
         self.forget(name)  # the other members may have overtaken a first rebalance, which can no longer be stored
         if request.protocol_type != CONSUMER_PROTOCOL:

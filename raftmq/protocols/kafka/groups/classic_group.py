@@ -113,30 +113,34 @@ class ClassicGroup:
         """Add a member to the consumer group, and return a future that completes with the rebalance. This can raise
         GroupError.
         """
-        known = self.members.get(member.member_id)
-        if known is None and member.instance_id is not None:
+        existing_member = self.members.get(member.member_id)
+        if existing_member is None and member.instance_id is not None:
             if member.member_id in self._superseded:
                 raise GroupError(ErrorCode.FENCED_INSTANCE_ID)
-            known = self._of_instance(member.instance_id)
-        if known is None and member.member_id not in self._promised and member.instance_id is None:
+            existing_member = self._of_instance(member.instance_id)
+        if existing_member is None and member.member_id not in self._promised and member.instance_id is None:
             raise GroupError(ErrorCode.UNKNOWN_MEMBER_ID)
-        others = [other for other in self.members.values() if other is not known]
+        others = [other for other in self.members.values() if other is not existing_member]
         if not member.protocols or (others and not self._agrees(member, protocol_type, others)):
             raise GroupError(ErrorCode.INCONSISTENT_GROUP_PROTOCOL)
         self._promised.pop(member.member_id, None)
         response: asyncio.Future[JoinResult] = asyncio.get_running_loop().create_future()
-        if known is not None and protocol_type == self.protocol_type and self._goes_on(known, member):
-            self._replace(known, member)
-            response.set_result(self._joined(member, as_leader=known.member_id == member.member_id))
+        if (
+            existing_member is not None
+            and protocol_type == self.protocol_type
+            and self._goes_on(existing_member, member)
+        ):
+            self._replace(existing_member, member)
+            response.set_result(self._joined(member, as_leader=existing_member.member_id == member.member_id))
             return response
-        if known is not None:
-            self._end(known, GroupError(ErrorCode.FENCED_INSTANCE_ID))
-            del self.members[known.member_id]
-            self.leader = member.member_id if known.member_id == self.leader else self.leader
+        if existing_member is not None:
+            self._end(existing_member, GroupError(ErrorCode.FENCED_INSTANCE_ID))
+            del self.members[existing_member.member_id]
+            self.leader = member.member_id if existing_member.member_id == self.leader else self.leader
         self.protocol_type = protocol_type
         member.joined = response
         self.members[member.member_id] = member
-        self.begin(now, is_first=known is None and not others)
+        self.begin(now, is_first=existing_member is None and not others)
         self.advance(now)
         return response
 
@@ -176,22 +180,22 @@ class ClassicGroup:
     def leave(self, member_id: str, instance_id: str | None, now: float) -> None:
         """Remove a member. Raise GroupError if it is unknown."""
         if instance_id is not None and not member_id:  # an operator removes a static member by its name
-            found = self._of_instance(instance_id)
+            member = self._of_instance(instance_id)
         else:
-            found = self.members.get(member_id)
-        if found is None:
+            member = self.members.get(member_id)
+        if member is None:
             if self._promised.pop(member_id, None) is not None:
                 return
             raise GroupError(ErrorCode.UNKNOWN_MEMBER_ID)
-        self._remove([found], now)
+        self._remove([member], now)
 
     def supersede(self, instance_id: str, now: float) -> bool:
         """Remove and fence the static member with this instance id, and return whether there was one."""
-        if (found := self._of_instance(instance_id)) is not None:
-            self._superseded.append(found.member_id)
-            self._end(found, GroupError(ErrorCode.FENCED_INSTANCE_ID))
-            self._remove([found], now)
-        return found is not None
+        if (member := self._of_instance(instance_id)) is not None:
+            self._superseded.append(member.member_id)
+            self._end(member, GroupError(ErrorCode.FENCED_INSTANCE_ID))
+            self._remove([member], now)
+        return member is not None
 
     def member(self, member_id: str, instance_id: str | None, generation: int) -> ClassicMember:
         """Return the member that sent a request. Raise GroupError unless it belongs to the current generation."""
@@ -258,42 +262,42 @@ class ClassicGroup:
             return False
         return any(all(name in other.protocols for other in others) for name in member.protocols)
 
-    def _goes_on(self, known: ClassicMember, member: ClassicMember) -> bool:
+    def _goes_on(self, existing_member: ClassicMember, member: ClassicMember) -> bool:
         """Return whether a known member can rejoin without a rebalance.
 
         This is possible only for a member that repeats a JoinGroup whose response was lost, or for a restarted static
         member that can keep its assignment in a stable group.
         """
-        if known.member_id != member.member_id:
-            return self.state is State.STABLE and self._keeps_assignment(known, member)
-        if known.protocols != member.protocols:
+        if existing_member.member_id != member.member_id:
+            return self.state is State.STABLE and self._keeps_assignment(existing_member, member)
+        if existing_member.protocols != member.protocols:
             return False
         return self.state is State.SYNCING or (self.state is State.STABLE and member.member_id != self.leader)
 
-    def _keeps_assignment(self, known: ClassicMember, member: ClassicMember) -> bool:
+    def _keeps_assignment(self, existing_member: ClassicMember, member: ClassicMember) -> bool:
         """Return whether a restarted static member, `member`, can keep the assignment of its previous instance,
-        `known`.
+        `existing_member`.
 
         A subscription also lists the member's partitions and generation, which a restart always changes. So only the
         assignor is compared, as in Kafka, and a consumer's topics, because nothing else would assign it a new one.
         """
-        members = [member if other is known else other for other in self.members.values()]
+        members = [member if other is existing_member else other for other in self.members.values()]
         if _chosen_protocol(members) != self.protocol:
             return False
-        before = known.protocols[self.protocol]
+        before = existing_member.protocols[self.protocol]
         after = member.protocols[self.protocol]
         return self.protocol_type != CONSUMER_PROTOCOL or have_same_topics(before, after)
 
-    def _replace(self, known: ClassicMember, member: ClassicMember) -> None:
-        """Replace the group member `known` with `member`, a newer instance of the same client. The assignment stays."""
-        if known.member_id != member.member_id:
-            self._end(known, GroupError(ErrorCode.FENCED_INSTANCE_ID))
-        member.assignment = known.assignment
+    def _replace(self, older: ClassicMember, member: ClassicMember) -> None:
+        """Replace the group member `older` with `member`, a newer instance of the same client. The assignment stays."""
+        if older.member_id != member.member_id:
+            self._end(older, GroupError(ErrorCode.FENCED_INSTANCE_ID))
+        member.assignment = older.assignment
         self.members = {
-            (member.member_id if other is known else name): (member if other is known else other)
+            (member.member_id if other is older else name): (member if other is older else other)
             for name, other in self.members.items()
         }
-        if self.leader == known.member_id:
+        if self.leader == older.member_id:
             self.leader = member.member_id
 
     def begin(self, now: float, *, is_first: bool = False) -> None:

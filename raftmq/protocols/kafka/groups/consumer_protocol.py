@@ -146,8 +146,8 @@ class MemberHandlers:
 
     def _classic(self, group: str, session: Session) -> ClassicMembers | None:
         with suppress(GroupError, RaftmqError):
-            known = self._coordinators.known(authorized_member(group, session))
-            return None if known is None else known.classic
+            logged_group = self._coordinators.known(authorized_member(group, session))
+            return None if logged_group is None else logged_group.classic
         return None
 
     def _client(self, request: request_types.ConsumerGroupHeartbeat, member_id: str, session: Session) -> _Client:
@@ -156,14 +156,14 @@ class MemberHandlers:
         The instance id is kept so that a replaced static member is fenced: after any other error it would rejoin and
         replace its successor.
         """
-        known = self._clients.get((request.group_id, member_id), _Client("", "", (), "", 0.0))
+        previous = self._clients.get((request.group_id, member_id), _Client("", "", (), "", 0.0))
         names = request.subscribed_topic_names
         pattern = request.subscribed_topic_regex
         client = _Client(
             session.host,
-            request.instance_id or known.instance_id,
-            known.names if names is None else names,
-            known.pattern if pattern is None else pattern,
+            request.instance_id or previous.instance_id,
+            previous.names if names is None else names,
+            previous.pattern if pattern is None else pattern,
             asyncio.get_running_loop().time(),
         )
         self._clients[request.group_id, member_id] = client
@@ -183,7 +183,7 @@ class MemberHandlers:
 
     async def _matching(self, text: str) -> Sequence[str]:
         topics = self._coordinators.image.topics
-        pattern, matched_against, found = self._patterns.get(text, (None, None, ()))
+        pattern, matched_against, matched_topics = self._patterns.get(text, (None, None, ()))
         if pattern is None:
             try:
                 pattern = TopicPattern(text)
@@ -196,11 +196,11 @@ class MemberHandlers:
                     matching.append(topic.name)
                 if number % TOPICS_AT_ONCE == 0:
                     await pause()
-            found = matching
+            matched_topics = matching
             if len(self._patterns) >= PATTERNS_MAX:
                 self._patterns.clear()
-            self._patterns[text] = pattern, topics, found
-        return found
+            self._patterns[text] = pattern, topics, matched_topics
+        return matched_topics
 
 
 def _translated(

@@ -39,8 +39,12 @@ def coordinated_at(image: MetadataImage, topic: str, name: str) -> GroupId | Non
     """Return the Raft group that coordinates the consumer group or transactional id `name`, by hashing the name to a
     partition of the internal `topic`. Return None if that topic does not exist yet.
     """
-    found = image.topics.get(topic)
-    return None if found is None else found.partitions[partition_for_key(name.encode(), len(found.partitions))].group
+    topic_record = image.topics.get(topic)
+    return (
+        None
+        if topic_record is None
+        else topic_record.partitions[partition_for_key(name.encode(), len(topic_record.partitions))].group
+    )
 
 
 @frozen

@@ -144,10 +144,10 @@ class OffsetHandlers:
         keys: list[TopicPartition] = []
         codes: dict[tuple[str, int], ErrorCode] = {}
         for topic, numbers in partitions.items():
-            known = self._coordinators.image.topics.get(topic)
+            topic_record = self._coordinators.image.topics.get(topic)
             for number in numbers:
-                if known is not None and 0 <= number < len(known.partitions):
-                    keys.append(TopicPartition(known.topic_id, number))
+                if topic_record is not None and 0 <= number < len(topic_record.partitions):
+                    keys.append(TopicPartition(topic_record.topic_id, number))
                     codes[topic, number] = ErrorCode.NONE
                 else:
                     codes[topic, number] = ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
@@ -173,7 +173,7 @@ class OffsetHandlers:
         is_forwarded = bool(commit.member_id) and not commit.rewind
         try:
             refused = (await session.call(rpc_methods.COMMIT_OFFSETS, commit)).refused
-            backwards = {(each.topic, each.partition) for each in refused if each.error.reason == GOES_BACK}
+            backwards = {(refusal.topic, refusal.partition) for refusal in refused if refusal.error.reason == GOES_BACK}
         except PreconditionFailed as error:
             if (commit.member_id and not is_forwarded) or error.reason != GOES_BACK:
                 raise
@@ -191,9 +191,9 @@ class OffsetHandlers:
             )
             await session.call(rpc_methods.RESET_OFFSETS, reset)
         return {
-            (each.topic, each.partition): _refused_code(each.error.reason, stale)
-            for each in refused
-            if commit.member_id or (each.topic, each.partition) not in backwards
+            (refusal.topic, refusal.partition): _refused_code(refusal.error.reason, stale)
+            for refusal in refused
+            if commit.member_id or (refusal.topic, refusal.partition) not in backwards
         }
 
     def _check_committer(
@@ -216,12 +216,17 @@ class OffsetHandlers:
         in_transaction = commit.HasField("transaction")
         is_logged = self._coordinators.image.cluster_version >= KAFKA
         try:
-            known = self._coordinators.known(name)
-            is_classic = not (known and known.members)
-            commit.rewind |= known is None or not self._is_contested(known, commit)  # otherwise see ``_commit``
-            if in_transaction and not is_member and known is not None and known.classic is not None:
+            logged_group = self._coordinators.known(name)
+            is_classic = not (logged_group and logged_group.members)
+            commit.rewind |= logged_group is None or not self._is_contested(
+                logged_group, commit
+            )  # otherwise see ``_commit``
+            if in_transaction and not is_member and logged_group is not None and logged_group.classic is not None:
                 # Before version 3, producers do not name the member, so owning the transaction is enough.
-                commit.member_id, commit.member_epoch = min(known.classic.member_ids), known.classic.generation
+                commit.member_id, commit.member_epoch = (
+                    min(logged_group.classic.member_ids),
+                    logged_group.classic.generation,
+                )
             elif is_classic:
                 self._classic.check_committer(name, request, is_member=is_member)
             elif not is_member:
@@ -267,7 +272,7 @@ class OffsetHandlers:
 
         With `is_stable`, an offset that an open transaction is about to replace gets an error.
         """
-        found: dict[tuple[str, int], groups_pb2.CommittedOffset] = {}
+        committed: dict[tuple[str, int], groups_pb2.CommittedOffset] = {}
         failure = ErrorCode.NONE
         wanted = {topic.name: list(topic.partition_indexes or ()) for topic in topics or ()}
         codes: dict[tuple[str, int], ErrorCode] = {}
@@ -278,7 +283,7 @@ class OffsetHandlers:
                     codes |= {(topic, number): ErrorCode.TOPIC_AUTHORIZATION_FAILED for number in numbers}
             query = groups_pb2.FetchOffsetsRequest(group=name, despite_transactions=True)
             response = await session.call(rpc_methods.FETCH_OFFSETS, query)
-            found = {(offset.topic, offset.partition): offset for offset in response.offsets}
+            committed = {(offset.topic, offset.partition): offset for offset in response.offsets}
             for doubtful in response.in_doubt if is_stable else ():
                 codes |= {(doubtful.topic, number): ErrorCode.UNSTABLE_OFFSET_COMMIT for number in doubtful.partitions}
         except UnknownGroup:
@@ -289,7 +294,7 @@ class OffsetHandlers:
                 # All clients retry this code silently.
                 failure = ErrorCode.COORDINATOR_LOAD_IN_PROGRESS
         if topics is None:
-            for topic, number in found.keys() | codes.keys():
+            for topic, number in committed.keys() | codes.keys():
                 wanted.setdefault(topic, []).append(number)
         return {
             "error_code": failure,
@@ -298,7 +303,9 @@ class OffsetHandlers:
                     "name": topic,
                     # Before version 2, a request-level error is reported for each partition.
                     "partitions": [
-                        _partition(number, found.get((topic, number)), failure or codes.get((topic, number), failure))
+                        _partition(
+                            number, committed.get((topic, number)), failure or codes.get((topic, number), failure)
+                        )
                         for number in numbers
                     ],
                 }

@@ -255,8 +255,8 @@ class ProduceHandler:
             request.respond(batch, _failed(batch.index, ErrorCode.DUPLICATE_SEQUENCE_NUMBER, text))
             return
         response = {"index": batch.index, "base_offset": result.base_offset}
-        known = self._view.image.topics.get(batch.topic)
-        if known is not None and has_time_of_append(known.settings.kafka_settings):
+        topic_record = self._view.image.topics.get(batch.topic)
+        if topic_record is not None and has_time_of_append(topic_record.settings.kafka_settings):
             response["log_append_time_ms"] = result.wall_ms
         request.respond(batch, response)
 

@@ -61,10 +61,10 @@ class TransactionHandlers:
         if request.producer_id >= 0 and request.producer_epoch < PRODUCER_EPOCH_MAX:
             wanted.producer_id, wanted.producer_epoch = request.producer_id, max(request.producer_epoch, 0)
         try:
-            found = await session.call(rpc_methods.INIT_PRODUCER, wanted)
+            response = await session.call(rpc_methods.INIT_PRODUCER, wanted)
         except RaftmqError as error:
             return {"error_code": code_of(error)}
-        return {"producer_id": found.producer_id, "producer_epoch": found.producer_epoch}
+        return {"producer_id": response.producer_id, "producer_epoch": response.producer_epoch}
 
     async def _begin(self, request: request_types.InitProducerId, version: int, session: Session) -> Response:
         begin = transactions_pb2.BeginTransactionRequest(id=request.transactional_id or "")

@@ -55,7 +55,7 @@ def offsets_by_type(
         if min(types) < 0 or max(types) > highest:
             raise GroupError(ErrorCode.INVALID_REQUEST, f"the acknowledge types of this request are 0 to {highest:d}")
         end = batch.last_offset + 1
-    found: dict[int, list[int]] = {}
+    by_type: dict[int, list[int]] = {}
     for batch in batches:
         offsets = range(batch.first_offset, batch.last_offset + 1)
         types = batch.acknowledge_types
@@ -65,11 +65,11 @@ def offsets_by_type(
                 f"the member does not hold all records from offset {batch.first_offset} to {batch.last_offset}",
             )
         if len(types) == 1:
-            found.setdefault(types[0], []).extend(offsets)
+            by_type.setdefault(types[0], []).extend(offsets)
         else:
             for offset, kind in zip(offsets, types, strict=True):
-                found.setdefault(kind, []).append(offset)
-    return found
+                by_type.setdefault(kind, []).append(offset)
+    return by_type
 
 
 def release_call(settings: QueueSettings, *, undelivered: bool = False) -> tuple[Any, Any]:

@@ -58,7 +58,9 @@ class Acquisition:
         if len(shares) == 1:  # it can take what arrives until its lease is granted
             await self._receive(shares[0][0], records, size, 0)
         elif shares:
-            await asyncio.gather(*(self._receive(one, count, max(1, size // len(shares)), 0) for one, count in shares))
+            await asyncio.gather(
+                *(self._receive(partition, count, max(1, size // len(shares)), 0) for partition, count in shares)
+            )
         waiting = [source for source in sources if source.key not in self.errors]
         if self.received or not waiting:
             return

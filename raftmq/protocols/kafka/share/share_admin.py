@@ -86,10 +86,10 @@ class ShareAdminHandlers:
     async def _offsets(self, group: request_types.DescribeShareGroupOffsetsGroup, session: Session) -> list[Response]:
         name = _describable(group.group_id, session)
         present = self._store.queue_groups(name)
-        known = self._store.image.topics
+        topic_records = self._store.image.topics
 
         def has_offset(topic: str, partition: int) -> bool:
-            exists = topic in present and 0 <= partition < len(known[topic].partitions)
+            exists = topic in present and 0 <= partition < len(topic_records[topic].partitions)
             return exists and self._members.is_initialized(name, topic, partition)
 
         async def describe(topic: str, partition: int) -> Response:
@@ -109,7 +109,11 @@ class ShareAdminHandlers:
             SimpleNamespace(topic_name=topic, partitions=partitions)
             for topic in present
             if session.sees(Resource.TOPIC, topic)
-            and (partitions := [index for index in range(len(known[topic].partitions)) if has_offset(topic, index)])
+            and (
+                partitions := [
+                    index for index in range(len(topic_records[topic].partitions)) if has_offset(topic, index)
+                ]
+            )
         ]
         topics = everything if group.topics is None else group.topics
         return self._with_ids(await each_partition(topics, "partitions", describe, name="topic_name"), session)
@@ -148,7 +152,7 @@ class ShareAdminHandlers:
             group = self._members.membership(name, creates=True)
             async with group.lock:
                 group.expect_empty()
-                allowed = [one for one in topics if one not in denied]
+                allowed = [topic for topic in topics if topic not in denied]
                 for created in await self._members.add_topics(name, group, allowed, session):
                     group.initialized[created] = set()
                 responses = await each_partition(request.topics, "partitions", seek, name="topic_name")
@@ -229,7 +233,9 @@ def _described(group: Membership, session: Session) -> Mapping[str, Any]:
                 "client_id": member.client_id,
                 "client_host": f"/{member.host}",
                 "subscribed_topic_names": [topic for topic in member.subscribed if session.sees(Resource.TOPIC, topic)],
-                "assignment": assignment_of([one for one in member.assigned if session.sees(Resource.TOPIC, one.name)]),
+                "assignment": assignment_of(
+                    [topic for topic in member.assigned if session.sees(Resource.TOPIC, topic.name)]
+                ),
             }
             for member_id, member in sorted(group.members.items())
         ],

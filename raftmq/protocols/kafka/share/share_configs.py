@@ -77,8 +77,8 @@ def value_of(group: ShareGroupSet, name: str) -> str:
 
 def reset_duration_ms(group: ShareGroupSet) -> int | None:
     """Return how far in the past new queue groups start, or None unless the group uses ``by_duration``."""
-    found = _DURATION.fullmatch(value_of(group, OFFSET_RESET))
-    return found and int(sum(float(part or 0) * unit for part, unit in zip(found.groups(), _UNITS_MS, strict=True)))
+    match = _DURATION.fullmatch(value_of(group, OFFSET_RESET))
+    return match and int(sum(float(part or 0) * unit for part, unit in zip(match.groups(), _UNITS_MS, strict=True)))
 
 
 def applied(values: Mapping[str, str], names: Collection[str], topic: str, settings: QueueSettings) -> QueueSettings:
@@ -126,13 +126,15 @@ def describe(
     group: ShareGroupSet, defaults: Mapping[str, str], queue_groups: Collection[QueueSettings]
 ) -> list[dict[str, Any]]:
     """Return the configs that are in force for a share group as the entries of a DescribeConfigs response."""
-    own = values_of(group)
-    own |= {name: value for name, value in _in_force(queue_groups).items() if value != own.get(name, defaults[name])}
+    values = values_of(group)
+    values |= {
+        name: value for name, value in _in_force(queue_groups).items() if value != values.get(name, defaults[name])
+    }
     return [
         {
             "name": name,
-            "value": own.get(name, default),
-            "config_source": ConfigSource.GROUP if name in own else ConfigSource.DEFAULT,
+            "value": values.get(name, default),
+            "config_source": ConfigSource.GROUP if name in values else ConfigSource.DEFAULT,
             "config_type": ConfigType.INT if name in _NUMBERS else ConfigType.STRING,
         }
         for name, default in defaults.items()

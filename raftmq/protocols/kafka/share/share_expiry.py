@@ -62,7 +62,7 @@ class ShareGroupExpiry:
 
     async def _age(self, name: str) -> None:
         """Account for one step in which the group had no members. The caller holds its lock, so that none can join."""
-        known = self._store.get(name)
+        group = self._store.get(name)
         deliveries = 0
         is_needed = False
         for topic, queue_group in self._store.queue_groups(name).items():
@@ -70,10 +70,10 @@ class ShareGroupExpiry:
                 request = queue_pb2.DescribeGroupRequest(topic=topic, group=name)
                 partitions = (await self._node.call(rpc_methods.DESCRIBE_GROUP, request)).partitions
                 deliveries += sum(counts.acked + counts.retried + counts.dropped for counts in partitions)
-                is_needed |= queue_group.settings.paused or any(one.leased or one.parked for one in partitions)
-        idle_ms = 0 if is_needed or deliveries != known.deliveries else known.idle_ms + self._step_ms
+                is_needed |= queue_group.settings.paused or any(counts.leased or counts.parked for counts in partitions)
+        idle_ms = 0 if is_needed or deliveries != group.deliveries else group.idle_ms + self._step_ms
         if idle_ms < self._retention_ms:
-            if (aged := replace(known, idle_ms=idle_ms, deliveries=deliveries)) != known:
-                await self._store.try_replace(known, aged)
-        elif await self._store.try_replace(known, known.deleted()):
+            if (aged := replace(group, idle_ms=idle_ms, deliveries=deliveries)) != group:
+                await self._store.try_replace(group, aged)
+        elif await self._store.try_replace(group, group.deleted()):
             _log.info("deleted a share group that was not used", queue=name, unused_ms=idle_ms)

@@ -134,11 +134,11 @@ class ShareFetchHandlers:
         for key, fields in results.items():
             topics.setdefault(key.topic_id, []).append({"partition_index": key.number, **fields})
         image = self._view.image
-        found = [queue_groups.find(image, topic_id, share.group) for topic_id in topics]
+        group_records = [queue_groups.find(image, topic_id, share.group) for topic_id in topics]
         configured = share_configs.value_of(share_group(image, share.group), share_configs.LOCK_DURATION)
         return {
             "acquisition_lock_timeout_ms": min(
-                (one.settings.lease_ms for one in found if one), default=int(configured)
+                (group.settings.lease_ms for group in group_records if group), default=int(configured)
             ),
             "responses": [{"topic_id": UUID(int=at), "partitions": partitions} for at, partitions in topics.items()],
         }

@@ -85,8 +85,8 @@ class Membership:
 
     def put(self, member_id: str, member: ShareMember, topics: Sequence[str]) -> None:
         """Add or replace a member, with a subscription to the sorted `topics`."""
-        known = self.members.get(member_id)
-        if (before := () if known is None else known.subscribed) != topics:
+        existing_member = self.members.get(member_id)
+        if (before := () if existing_member is None else existing_member.subscribed) != topics:
             self.subscriptions.remove(member_id, before)
             self.subscriptions.add(member_id, topics)
         self.members[member_id], member.subscribed = member, topics
@@ -215,7 +215,11 @@ class ShareMemberHandlers:
         for subscribed in member.subscribed:
             group.initialized.pop(subscribed, None)
         present = self._store.queue_groups(name).keys() - group.starts_ms.keys()
-        topics = [topic for one in member.subscribed if one in present and (topic := self._store.topic(one))]
+        topics = [
+            topic
+            for topic_name in member.subscribed
+            if topic_name in present and (topic := self._store.topic(topic_name))
+        ]
         assigned = group.subscriptions.assign(member_id, topics)
         if member.epoch == JOIN or assigned != member.assigned:
             group.epoch += 1

@@ -208,7 +208,9 @@ class ShareSessions:
         led_term = self._replicas.led_term
         for share in self._sessions.values():
             held = share.acquired.items()
-            if gone := [key for key, one in held if not one.tokens or led_term(one.raft_group) != one.term]:
+            if gone := [
+                key for key, holding in held if not holding.tokens or led_term(holding.raft_group) != holding.term
+            ]:
                 self._release_partitions(share, gone, undelivered=True)
         if any(share.acquired for share in self._sessions.values()):
             self._timer = asyncio.get_running_loop().call_later(LEADERS_CHECKED_EVERY_S, self._check_leaders)
@@ -219,9 +221,11 @@ class ShareSessions:
         held = [share.acquired.pop(key) for key in keys]
         self.account(share)
         return [
-            self.release(share, one.topic, one.queue_group, list(one.tokens.values()), undelivered=undelivered)
-            for one in held
-            if one.tokens
+            self.release(
+                share, holding.topic, holding.queue_group, list(holding.tokens.values()), undelivered=undelivered
+            )
+            for holding in held
+            if holding.tokens
         ]
 
     def release(

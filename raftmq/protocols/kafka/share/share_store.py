@@ -71,8 +71,10 @@ class ShareGroupStore:
         """
         image = self.image
         named = (group for group in image.queue_groups.values() if group.name == name and group.settings.is_share)
-        found = {image.topic_names[group.topic_id]: group for group in named}
-        return {topic: group for topic, group in sorted(found.items()) if self.topic(topic)} | self.queue_groups(name)
+        groups_by_topic = {image.topic_names[group.topic_id]: group for group in named}
+        return {
+            topic: group for topic, group in sorted(groups_by_topic.items()) if self.topic(topic)
+        } | self.queue_groups(name)
 
     def topic(self, name: str) -> TopicRecord | None:
         """Return a topic that share groups can consume. A mirrored one is left to the mirror until its promotion."""
@@ -91,9 +93,9 @@ class ShareGroupStore:
     async def _change(self, name: str, change_of: Callable[[ShareGroupSet], _Change]) -> _Change:
         self._expect_version()
         for _ in range(CHANGE_ATTEMPTS):
-            known = self.get(name)
-            change = change_of(known)
-            if await try_set(self._view.controller, known, *change, CHANGE_WITHIN_MS):
+            current = self.get(name)
+            change = change_of(current)
+            if await try_set(self._view.controller, current, *change, CHANGE_WITHIN_MS):
                 return change
         raise NotReady(f"other requests keep changing share group {name}: try again")
 
@@ -109,11 +111,11 @@ class ShareGroupStore:
         if record.exists and has_all and not record.idle_ms:
             return ()
 
-        def change_of(known: ShareGroupSet) -> _Change:
+        def change_of(current: ShareGroupSet) -> _Change:
             added = [topic for topic in topics if self.topic(topic)]
             missing = [topic for topic in added if self._view.controller.queue_groups.known(topic, name) is None]
-            names = tuple(sorted({*queue_groups_of(self.image, known), *added}))
-            group = replace(known, exists=True, topics=names, idle_ms=0)
+            names = tuple(sorted({*queue_groups_of(self.image, current), *added}))
+            group = replace(current, exists=True, topics=names, idle_ms=0)
             return group, {topic: self._initial_settings(group, topic, session) for topic in missing}
 
         return (await self._change(name, change_of))[1].keys()
@@ -150,13 +152,13 @@ class ShareGroupStore:
         for topic in topics:
             with suppress(NotFound):  # another request has deleted it
                 await self.delete_queue_group(name, topic, session)
-        change = self._change(name, lambda known: (known.deleted(), {}))
+        change = self._change(name, lambda current: (current.deleted(), {}))
         audited_as = groups_pb2.DeleteConsumerGroupRequest(group=name)
         await session.audited(rpc_methods.DELETE_CONSUMER_GROUP, audited_as, change)
 
-    async def try_replace(self, known: ShareGroupSet, group: ShareGroupSet) -> bool:
-        """Replace the record of a share group, and return False if it is no longer `known`."""
-        return await try_set(self._view.controller, known, group, {}, CHANGE_WITHIN_MS)
+    async def try_replace(self, current: ShareGroupSet, group: ShareGroupSet) -> bool:
+        """Replace the record of a share group, and return False if it is no longer `current`."""
+        return await try_set(self._view.controller, current, group, {}, CHANGE_WITHIN_MS)
 
     # -- configs -----------------------------------------------------------------------------------------------------
 
@@ -185,14 +187,14 @@ class ShareGroupStore:
         if request.settings.dead_letter_topic:
             self._view.topic(request.settings.dead_letter_topic, DEAD_LETTER_TOPIC)
 
-        def change_of(known: ShareGroupSet) -> _Change:
-            values = sorted({**share_configs.values_of(known), **changes}.items())
+        def change_of(current: ShareGroupSet) -> _Change:
+            values = sorted({**share_configs.values_of(current), **changes}.items())
             configs = tuple(ShareGroupConfig(config, value) for config, value in values if value is not None)
-            user = session.caller.name if DEAD_LETTER_TOPIC in changes else known.dead_letter_user
-            return replace(known, configs=configs, dead_letter_user=user), {}
+            user = session.caller.name if DEAD_LETTER_TOPIC in changes else current.dead_letter_user
+            return replace(current, configs=configs, dead_letter_user=user), {}
 
-        own = share_configs.values_of(self.get(name))
-        named = [config for config, value in changes.items() if value is not None or config in own]
+        current_values = share_configs.values_of(self.get(name))
+        named = [config for config, value in changes.items() if value is not None or config in current_values]
         group, _ = change_of(self.get(name))
         await self._apply(group, named, session, validate_only=True)
         if not validate_only:
@@ -203,9 +205,9 @@ class ShareGroupStore:
     async def _apply(
         self, group: ShareGroupSet, configs: Collection[str], session: Session, *, validate_only: bool = False
     ) -> None:
-        for topic, known in self._configured(group.name).items():
-            settings = share_configs.applied(self._values(group), configs, topic, known.own_settings)
-            if settings == known.own_settings:
+        for topic, queue_group in self._configured(group.name).items():
+            settings = share_configs.applied(self._values(group), configs, topic, queue_group.own_settings)
+            if settings == queue_group.own_settings:
                 continue
             if not session.sees(Resource.TOPIC, topic):
                 raise PermissionDenied(f"{session.caller} may not describe all topics of share group {group.name}")
@@ -213,7 +215,7 @@ class ShareGroupStore:
                 topic=topic,
                 group=group.name,
                 settings=settings_to_proto(settings),
-                expected_version=known.version,
+                expected_version=queue_group.version,
                 validate_only=validate_only,
             )
             await session.call(rpc_methods.SET_GROUP, request)

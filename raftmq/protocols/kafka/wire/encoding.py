@@ -72,9 +72,9 @@ def _fields(lines: Sequence[str]) -> tuple[Field, ...]:
 
 
 def _field(line: str, below: Sequence[str]) -> Field:
-    found = _LINE.fullmatch(line.strip())
-    assert found is not None, f"{line!r} declares no field"
-    name, shape, null, first, last, default = found.groups()
+    match = _LINE.fullmatch(line.strip())
+    assert match is not None, f"{line!r} declares no field"
+    name, shape, null, first, last, default = match.groups()
     kind = _fields(below) if below else shape.strip("[]")
     is_array = shape[0] == "["
     is_nullable = null is not None
@@ -103,8 +103,8 @@ def reader(fields: tuple[Field, ...], version: int, *, flexible: bool) -> Read:
             parts.append(([field.name for field in run], layout.unpack_from, layout.size))
 
     def read(data: bytes, at: int) -> tuple[SimpleNamespace, int]:
-        found = SimpleNamespace(**absent)
-        values = found.__dict__
+        message = SimpleNamespace(**absent)
+        values = message.__dict__
         for name, read_part, size in parts:
             if size:
                 values.update(zip(name, read_part(data, at), strict=False))
@@ -113,7 +113,7 @@ def reader(fields: tuple[Field, ...], version: int, *, flexible: bool) -> Read:
                 values[name], at = read_part(data, at)
         if flexible:
             at = skip_tags(data, at) if data[at] else at + 1
-        return found, at
+        return message, at
 
     return read
 

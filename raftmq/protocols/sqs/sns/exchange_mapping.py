@@ -89,12 +89,12 @@ class TopicLabel(_Stored):
         return self.message_bytes or MESSAGE_BYTES_DEFAULT
 
     def attributes(self, arn: str) -> dict[str, str]:
-        found = {"DisplayName": self.display_name, "Policy": _default_policy(arn), **self.texts}
+        attributes = {"DisplayName": self.display_name, "Policy": _default_policy(arn), **self.texts}
         if self.message_bytes:
-            found["MaximumMessageSize"] = str(self.message_bytes)
+            attributes["MaximumMessageSize"] = str(self.message_bytes)
         if not self.is_fifo:
-            return found
-        return found | {
+            return attributes
+        return attributes | {
             "FifoTopic": "true",
             "ContentBasedDeduplication": str(self.deduplicates_by_content).lower(),
             "FifoThroughputScope": "MessageGroup" if self.deduplicates_in_group else "Topic",
@@ -252,8 +252,8 @@ def subscription_label(label: str) -> tuple[SubscriptionLabel, Policy | None]:
     if not label.startswith(SNS):
         return RAW, None
     try:
-        found = SubscriptionLabel.model_validate_json(label[len(SNS) :])
-        return found, compiled(found.policy, may_nest=found.scope == BODY)
+        parsed = SubscriptionLabel.model_validate_json(label[len(SNS) :])
+        return parsed, compiled(parsed.policy, may_nest=parsed.scope == BODY)
     except ValueError:
         raise SqsError(
             "InvalidState", "The stored attributes of a subscription cannot be parsed. Delete it with Unsubscribe."

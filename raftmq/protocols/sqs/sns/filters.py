@@ -94,20 +94,20 @@ def _values_at(document: Mapping[str, Any], key: str) -> list[Any]:
     if not dotted:
         return _flat(value)
     if isinstance(value, dict):
-        return [value | {name: [one, value.get(name, [])] for name, one in dotted.items()}]
+        return [value | {name: [conditions, value.get(name, [])] for name, conditions in dotted.items()}]
     return [*_flat(value), dotted]
 
 
 def _flat(value: Any) -> list[Any]:
     """Flatten nested lists. Any other value becomes a list of one."""
-    found = []
+    items = []
     waiting = [value]
     while waiting:
-        if isinstance(one := waiting.pop(), list):
-            waiting += one
+        if isinstance(item := waiting.pop(), list):
+            waiting += item
         else:
-            found.append(one)
-    return found
+            items.append(item)
+    return items
 
 
 def of_attributes(attributes: Mapping[str, Mapping[str, str]]) -> dict[str, Any]:
@@ -214,10 +214,10 @@ def _leaf(key: str, conditions: Any) -> _Leaf:
     return _Leaf(tuple(tests), True in exists, False in exists)
 
 
-def _operator(condition: Mapping[str, Any], known: Sequence[str]) -> tuple[str, Any]:
-    if len(condition) != 1 or next(iter(condition)) not in known:
+def _operator(condition: Mapping[str, Any], names: Sequence[str]) -> tuple[str, Any]:
+    if len(condition) != 1 or next(iter(condition)) not in names:
         raise BadPolicy(
-            f"a condition must have exactly one of the operators {', '.join(known)}, not {', '.join(condition)[:100]!r}"
+            f"a condition must have exactly one of the operators {', '.join(names)}, not {', '.join(condition)[:100]!r}"
         )
     return next(iter(condition.items()))
 
@@ -252,10 +252,10 @@ def _text(given: Any) -> str:
 
 def _one_of(given: Iterable[Any]) -> Test:
     wanted = set()
-    for one in given:
-        if isinstance(one, list | dict):
+    for item in given:
+        if isinstance(item, list | dict):
             raise BadPolicy("a value to match must be a string, a number, true, false or null")
-        wanted.add(_comparable(_number(one) if _is_number(one) else one))
+        wanted.add(_comparable(_number(item) if _is_number(item) else item))
     return lambda value: _comparable(value) in wanted
 
 
@@ -286,16 +286,16 @@ def _has_parts(value: str, parts: Sequence[str]) -> bool:
     if place > end or not value.startswith(parts[0]) or not value.endswith(parts[-1]):
         return False
     for part in parts[1:-1]:
-        if (found := value.find(part, place, end)) < 0:
+        if (position := value.find(part, place, end)) < 0:
             return False
-        place = found + len(part)
+        place = position + len(part)
     return True
 
 
 def _anything_but(given: Any) -> Test:
     if isinstance(given, dict):
         name, inner = _operator(given, ("prefix", "suffix", "wildcard", "equals-ignore-case"))
-        tests = [_OPERATORS[name](one) for one in (inner if isinstance(inner, list) else [inner])]
+        tests = [_OPERATORS[name](operand) for operand in (inner if isinstance(inner, list) else [inner])]
     else:
         tests = [_one_of(given if isinstance(given, list) else [given])] if given != [] else []
     if not 1 <= len(tests) <= PATTERNS_MAX:

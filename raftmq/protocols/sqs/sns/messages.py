@@ -67,8 +67,8 @@ class Message:
         """
         time = datetime.fromtimestamp(self.time_ns / 1e9, UTC).isoformat(timespec="milliseconds")
         attributes = {
-            name: {"Type": one["DataType"], "Value": one.get("StringValue", one.get("BinaryValue"))}
-            for name, one in self.attributes.items()
+            name: {"Type": attribute["DataType"], "Value": attribute.get("StringValue", attribute.get("BinaryValue"))}
+            for name, attribute in self.attributes.items()
         }
         notification = {
             "Type": "Notification",

@@ -116,7 +116,7 @@ async def _send(session: Session, topic: ExchangeRecord, messages: Sequence[Mess
     routes = [context.view.routing.route(image.exchanges, topic.name, "", _headers(message)) for message in messages]
     ways = [(message, _ways(route)) for message, (route, _) in zip(messages, routes, strict=True)]
     transient = [(message, queues) for message, (_, queues) in zip(messages, routes, strict=True) if queues]
-    is_light = sum(message.size * len(its) for message, its in ways) <= FILTERED_AT_ONCE
+    is_light = sum(message.size * len(message_ways) for message, message_ways in ways) <= FILTERED_AT_ONCE
     chosen = deliveries(ways) if is_light else await asyncio.to_thread(deliveries, ways)
     if len(chosen) > TOPICS_MAX:
         raise PreconditionFailed(f"the message would go to {len(chosen)} queues, but the limit is {TOPICS_MAX}")
@@ -147,9 +147,12 @@ def _raw_record(message: Message) -> types_pb2.Record:
     """
     headers = [
         types_pb2.Header(
-            name=name, value=one["StringValue"].encode() if "StringValue" in one else b64decode(one["BinaryValue"])
+            name=name,
+            value=attribute["StringValue"].encode()
+            if "StringValue" in attribute
+            else b64decode(attribute["BinaryValue"]),
         )
-        for name, one in message.attributes.items()
+        for name, attribute in message.attributes.items()
     ]
     return types_pb2.Record(value=message.text.encode(), headers=headers)
 
@@ -166,16 +169,20 @@ def _headers(message: Message) -> Headers:
     """Convert SNS message attributes to headers for routing by any headers exchanges that are bound to the topic. SNS
     messages have no routing key.
     """
-    return [(name, one["StringValue"].encode()) for name, one in message.attributes.items() if "StringValue" in one]
+    return [
+        (name, attribute["StringValue"].encode())
+        for name, attribute in message.attributes.items()
+        if "StringValue" in attribute
+    ]
 
 
 def _ways(route: Route) -> Ways:
-    found: Ways = {}
+    ways: Ways = {}
     for step in route.steps:
         for binding in step.bindings:
             if binding.topic:
-                found.setdefault((binding.topic, step.exchange), binding.label)
-    return found
+                ways.setdefault((binding.topic, step.exchange), binding.label)
+    return ways
 
 
 def deliveries(ways: Sequence[tuple[Message, Ways]]) -> dict[str, dict[str, Delivery]]:
@@ -184,26 +191,26 @@ def deliveries(ways: Sequence[tuple[Message, Ways]]) -> dict[str, dict[str, Deli
 
     A queue gets a message once, however many routes lead there. This can raise SqsError.
     """
-    found: dict[str, dict[str, Delivery]] = {}
-    for message, its in ways:
-        for (queue, exchange), label in its.items():
+    by_queue: dict[str, dict[str, Delivery]] = {}
+    for message, message_ways in ways:
+        for (queue, exchange), label in message_ways.items():
             wanted, policy = subscription_label(label)
             if policy is None or policy.accepts(message.by_body if wanted.scope == BODY else message.by_attributes):
-                found.setdefault(queue, {}).setdefault(message.id, Delivery(message, exchange, wanted.is_raw))
-    return found
+                by_queue.setdefault(queue, {}).setdefault(message.id, Delivery(message, exchange, wanted.is_raw))
+    return by_queue
 
 
 async def _deliver(
-    session: Session, topic: ExchangeRecord, queue: Queue, its: Collection[Delivery], deduplicates: bool
+    session: Session, topic: ExchangeRecord, queue: Queue, queue_deliveries: Collection[Delivery], deduplicates: bool
 ) -> SqsError | None:
     """Append messages to one subscribed queue. With `deduplicates`, the queue drops those whose MessageId it has seen.
 
     Return None if they are durable or the queue is gone, and otherwise an error. It does not name the queue, which the
     caller may not be allowed to see.
     """
-    copies = [_copy(session, topic, queue, delivery) for delivery in its]
+    copies = [_copy(session, topic, queue, delivery) for delivery in queue_deliveries]
     if deduplicates and session.invocation_id:
-        for copy, delivery in zip(copies, its, strict=True):
+        for copy, delivery in zip(copies, queue_deliveries, strict=True):
             copy.deduplication_id = copy.deduplication_id or f"sns {delivery.message.id}"
     try:
         await send_message.append(session.elevated(privileged_calls.SNS_DELIVERY), queue, copies)

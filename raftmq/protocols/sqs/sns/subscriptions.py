@@ -56,13 +56,13 @@ async def _bindings(session: Session, params: Json) -> tuple[str, list[Binding]]
     with suppress(UnknownExchange):
         topic = await topic_named(session, name)
         queues = session.context.cluster.image.topics
-        found = [
+        bindings = [
             binding
             for binding in topic.bindings
             if binding.topic and subscription_id(name, queues[binding.topic].topic_id) == wanted_id
         ]
-        if found:
-            return name, found
+        if bindings:
+            return name, bindings
     raise UnknownBinding("there is no such subscription")
 
 
@@ -78,15 +78,15 @@ async def subscribe(session: Session, params: Json) -> Json:
     topic = await topic_named(session, name)
     if not (queue := name_in_arn(request_parameters.text(params, "Endpoint"))):
         raise bad("SQS endpoint ARN")
-    own = None
+    new_binding = None
     if _counting(topic, queue) is None:
-        await _bind(session, topic, own := Binding(topic=queue, label=SubscriptionLabel().changed(given).label))
+        await _bind(session, topic, new_binding := Binding(topic=queue, label=SubscriptionLabel().changed(given).label))
         topic = await topic_named(session, name)
     if (present := _counting(topic, queue)) is None:
         raise NotReady("the new subscription was already removed, or has not yet reached this node")
     result = {"SubscriptionArn": _describe(session, name, queue)["SubscriptionArn"]}
-    if own is not None and own != present:  # another request came first
-        await _unbind(session, name, [own])
+    if new_binding is not None and new_binding != present:  # another request came first
+        await _unbind(session, name, [new_binding])
     if (label := subscription_label(present.label)[0]).changed(given) != label:
         raise bad("Attributes: Subscription already exists with different attributes")
     return result
@@ -125,8 +125,8 @@ async def _unbind(session: Session, topic: str, bindings: list[Binding]) -> None
 async def get_subscription_attributes(session: Session, params: Json) -> Json:
     name, (binding, *_) = await _bindings(session, params)
     confirmed = {"PendingConfirmation": "false", "ConfirmationWasAuthenticated": "true"}
-    own = subscription_label(binding.label)[0].attributes()
-    return {"Attributes": _describe(session, name, binding.topic) | confirmed | own}
+    attributes = subscription_label(binding.label)[0].attributes()
+    return {"Attributes": _describe(session, name, binding.topic) | confirmed | attributes}
 
 
 async def set_subscription_attributes(session: Session, params: Json) -> Json:

@@ -32,12 +32,12 @@ async def topic_named(session: Session, name: str, *, fresh: bool = True) -> Exc
     session.authorize(rpc_methods.TRACE_ROUTE, exchanges_pb2.TraceRouteRequest(exchange=name))
     if fresh or name not in cluster.image.exchanges or not cluster.was_current():
         await session.catch_up()
-    found = cluster.image.exchanges.get(name)
-    if not cluster.was_current() or (found is None and not cluster.is_current()):
+    exchange = cluster.image.exchanges.get(name)
+    if not cluster.was_current() or (exchange is None and not cluster.is_current()):
         raise NotReady("this node has not yet received the current list of topics from the controller")
-    if found is None or not is_topic(found):
+    if exchange is None or not is_topic(exchange):
         raise UnknownExchange("there is no such topic")
-    return found
+    return exchange
 
 
 def name_at(params: Json, parameter: str = "TopicArn") -> str:
@@ -52,7 +52,9 @@ async def all_topics(session: Session) -> list[ExchangeRecord]:
         raise NotReady("this node has not yet received the current list of topics from the controller")
     sees = session.calls.sees(session.caller)
     exchanges = session.context.cluster.image.exchanges
-    return [one for one in exchanges.values() if is_topic(one) and sees(Resource.EXCHANGE, one.name)]
+    return [
+        exchange for exchange in exchanges.values() if is_topic(exchange) and sees(Resource.EXCHANGE, exchange.name)
+    ]
 
 
 def page(params: Json, field: str, names: Iterable[str], describe: Callable[[str], Json]) -> Json:
@@ -61,9 +63,9 @@ def page(params: Json, field: str, names: Iterable[str], describe: Callable[[str
         after = base64.b64decode(request_parameters.text(params, "NextToken"), validate=True).decode()
     except ValueError:
         raise bad("NextToken") from None
-    found = sorted(name for name in names if name > after)
-    more = {"NextToken": base64.b64encode(found[PAGE - 1].encode()).decode()} if len(found) > PAGE else {}
-    return {field: [describe(name) for name in found[:PAGE]], **more}
+    remaining = sorted(name for name in names if name > after)
+    more = {"NextToken": base64.b64encode(remaining[PAGE - 1].encode()).decode()} if len(remaining) > PAGE else {}
+    return {field: [describe(name) for name in remaining[:PAGE]], **more}
 
 
 async def create_topic(session: Session, params: Json) -> Json:
@@ -133,14 +135,14 @@ def subscribed(session: Session, topic: ExchangeRecord) -> list[str]:
 
 async def get_topic_attributes(session: Session, params: Json) -> Json:
     topic = await topic_named(session, name_at(params))
-    known = {
+    attributes = {
         "TopicArn": topic_arn(session.region, topic.name),
         "Owner": ACCOUNT,
         "SubscriptionsPending": "0",
         "SubscriptionsConfirmed": str(len(subscribed(session, topic))),
         "SubscriptionsDeleted": "0",
     }
-    return {"Attributes": known | topic_label(topic.label).attributes(known["TopicArn"])}
+    return {"Attributes": attributes | topic_label(topic.label).attributes(attributes["TopicArn"])}
 
 
 async def _relabel(session: Session, name: str, change: Callable[[TopicLabel], TopicLabel]) -> Json:
