@@ -35,23 +35,23 @@ def parse_record(encoded: bytes) -> types_pb2.Record:
     return types_pb2.RecordSet.FromString(encoded).records[0]
 
 
-def pack(found: Slice, position: int) -> Iterator[Append]:
-    """Split the source records in `found` into batches to append to the mirrored partition, from offset `position` on.
+def pack(source: Slice, position: int) -> Iterator[Append]:
+    """Split the source records in `source` into batches to append to the mirrored partition, from offset `position` on.
 
     Gaps between records do not end a batch, so a compacted topic is copied in batches as large as any other.
     """
-    offsets = found.offsets
-    records = found.records
+    offsets = source.offsets
+    records = source.records
     sizes = [0, *accumulate(map(len, records))]
     first = bisect_left(offsets, position)
-    while position < found.end:
+    while position < source.end:
         reachable = bisect_left(offsets, position + GAP_MAX, first)
         if reachable == first:
-            append = Append(position, min(position + GAP_MAX, found.end))
+            append = Append(position, min(position + GAP_MAX, source.end))
         else:
             fitting = max(first + 1, bisect_right(sizes, sizes[first] + BATCH_BYTES) - 1)
             after = min(reachable, fitting, first + BATCH_RECORDS)
-            batch = _batch(position, offsets[first:after], records[first:after], found.priority)
+            batch = _batch(position, offsets[first:after], records[first:after], source.priority)
             append = Append(position, offsets[after - 1] + 1, batch)
             first = after
         yield append

@@ -58,12 +58,14 @@ class Connection:
             return set()
         allowed = {rule.resource for rule in listed.rules if rule.name == ANY_NAME and set(rule.allow) - set(rule.deny)}
         denied = {rule.resource for rule in listed.rules if rules_pb2.ACCESS_OPERATION_DESCRIBE in rule.deny}
-        return {one for one in BASIC_RESOURCES if one.value not in allowed - denied}
+        return {resource for resource in BASIC_RESOURCES if resource.value not in allowed - denied}
 
     async def bounds(self, topic: str, topic_id: int, partitions: Collection[int]) -> dict[int, Bounds]:
         request = broker_pb2.ListOffsetsRequest(topic=topic, topic_id=topic_id, partitions=partitions)
         listed = await self.read(rpc_methods.LIST_OFFSETS, request)
-        return {one.partition: Bounds(one.log_start_offset, one.high_watermark) for one in listed.partitions}
+        return {
+            offsets.partition: Bounds(offsets.log_start_offset, offsets.high_watermark) for offsets in listed.partitions
+        }
 
     async def fetch(
         self, topic: str, topic_id: int, partition: int, offset: int, max_bytes: int, wait_ms: int = 0
@@ -79,4 +81,7 @@ class Connection:
         """Return the committed offsets of a consumer group, without those of open transactions."""
         request = groups_pb2.FetchOffsetsRequest(group=group, despite_transactions=True)
         fetched = await self.read(rpc_methods.FETCH_OFFSETS, request)
-        return {(one.topic, one.partition): Commit(one.offset, one.metadata) for one in fetched.offsets}
+        return {
+            (committed.topic, committed.partition): Commit(committed.offset, committed.metadata)
+            for committed in fetched.offsets
+        }

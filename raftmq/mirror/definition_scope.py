@@ -53,7 +53,7 @@ class Scope:
     def _find_exchanges(self, source: Exported) -> set[str]:
         feeders: dict[str, list[str]] = {}
         alternates: dict[str, list[str]] = {}
-        found = {
+        dead_letter_exchanges = {
             group.dead_letter_exchange
             for topic in self._selection.topics.values()
             for group in topic.queue_groups.values()
@@ -70,10 +70,10 @@ class Scope:
                 bound.add(item.exchange)
         for identity, policy in source.get(Kind.POLICIES, {}).items():
             if identity in self._policies:
-                found.add(
+                dead_letter_exchanges.add(
                     VirtualHost(policy.vhost).broker_name(decode(policy.definition).get(DEAD_LETTER_EXCHANGE, ""))
                 )
-        return _reachable((found - {""}) | _reachable(bound, feeders), alternates)
+        return _reachable((dead_letter_exchanges - {""}) | _reachable(bound, feeders), alternates)
 
     def covers(self, kind: Kind, identity: Hashable, item: Any) -> bool:
         is_everything = self._selection.is_everything
@@ -103,10 +103,10 @@ class Scope:
 
 
 def _reachable(starts: Iterable[str], edges: Mapping[str, list[str]]) -> set[str]:
-    found = set(starts)
-    waiting = list(found)
+    reached = set(starts)
+    waiting = list(reached)
     while waiting:
-        new = set(edges.get(waiting.pop(), ())) - found
-        found |= new
+        new = set(edges.get(waiting.pop(), ())) - reached
+        reached |= new
         waiting += new
-    return found
+    return reached

@@ -93,7 +93,7 @@ class DefinitionSync:
         """Create the virtual host of a topic, unless the destination has it."""
         prefix = prefix_of(topic)
         vhosts = VirtualHosts()
-        if prefix and all(one.prefix != prefix for one in present.items.get(vhosts.kind, {}).values()):
+        if prefix and all(vhost.prefix != prefix for vhost in present.items.get(vhosts.kind, {}).values()):
             for vhost in (await vhosts.export(self._source)).values():
                 if vhost.prefix == prefix:
                     await vhosts.apply(self._destination, vhost, None)
@@ -110,7 +110,7 @@ class DefinitionSync:
             kind = definition.kind
             if kind not in source.items:
                 continue
-            wanted, found = (
+            wanted, existing = (
                 {
                     identity: item
                     for identity, item in snapshot.items.get(kind, {}).items()
@@ -122,10 +122,20 @@ class DefinitionSync:
                 if wanted:
                     findings.append(Finding(kind, f"they cannot be read in this cluster: {present.errors[kind]}"))
                 continue
-            seen |= {(kind, one) for one in wanted} | {(kind, one) for one in found if (kind, one) in self._seen}
-            changes = [_Change(one, item, found.get(one)) for one, item in wanted.items() if found.get(one) != item]
+            seen |= {(kind, item_key) for item_key in wanted} | {
+                (kind, item_key) for item_key in existing if (kind, item_key) in self._seen
+            }
+            changes = [
+                _Change(item_key, item, existing.get(item_key))
+                for item_key, item in wanted.items()
+                if existing.get(item_key) != item
+            ]
             if kind not in source.errors:
-                changes += [_Change(one, None, item) for one, item in found.items() if one not in source.items[kind]]
+                changes += [
+                    _Change(item_key, None, item)
+                    for item_key, item in existing.items()
+                    if item_key not in source.items[kind]
+                ]
             pending |= {(kind, change.identity) for change in changes}
             findings += await self._change_all(definition, changes, source, selection)
         self._seen = seen
@@ -143,7 +153,7 @@ class DefinitionSync:
         for name in sorted(holding - selection.topics.keys()):
             text = f"delayed messages wait in topic {name}, which is not copied: add it to the mirror's topics"
             try:
-                if any(one.backlog for one in (await self._source.client.queues.describe_group(name, AMQP))[1]):
+                if any(counts.backlog for counts in (await self._source.client.queues.describe_group(name, AMQP))[1]):
                     findings.append(Finding(Kind.TOPICS, text))
             except NotFound:
                 pass

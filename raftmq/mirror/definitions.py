@@ -116,13 +116,13 @@ class Bindings(Definition[exchanges_pb2.BindRequest]):
 
     async def export(self, cluster: Connection) -> dict[Hashable, exchanges_pb2.BindRequest]:
         listed = await cluster.read(rpc_methods.LIST_EXCHANGES, exchanges_pb2.ListExchangesRequest())
-        found: dict[Hashable, exchanges_pb2.BindRequest] = {}
+        requests: dict[Hashable, exchanges_pb2.BindRequest] = {}
         for exchange in listed.exchanges:
             for binding in exchange.bindings:
                 binding.headers.sort(key=lambda header: header.name)
                 item = exchanges_pb2.BindRequest(exchange=exchange.name, binding=binding, brief=True)
-                found[item.SerializeToString(deterministic=True)] = item
-        return found
+                requests[item.SerializeToString(deterministic=True)] = item
+        return requests
 
     async def apply(
         self, cluster: Connection, item: exchanges_pb2.BindRequest, present: exchanges_pb2.BindRequest | None
@@ -180,7 +180,11 @@ class Users(Definition[access_pb2.User]):
     async def apply(self, cluster: Connection, item: access_pb2.User, present: access_pb2.User | None) -> None:
         if len(item.verifiers) == len(item.scram_credentials):
             kept = {verifier.mechanism for verifier in item.verifiers}
-            dropped = [one.mechanism for one in (present or item).scram_credentials if one.mechanism not in kept]
+            dropped = [
+                credential.mechanism
+                for credential in (present or item).scram_credentials
+                if credential.mechanism not in kept
+            ]
             altered = access_pb2.AlterScramCredentialsRequest(
                 name=item.name, verifiers=item.verifiers, deleted_mechanisms=dropped
             )

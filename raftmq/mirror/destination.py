@@ -70,8 +70,8 @@ class Destination(Connection):
         with suppress(OffsetOutOfRange):  # retention has just removed the rest
             while end > bounds.start:
                 first = max(bounds.start, end - step)
-                if found := await self._last_between(topic, partition, first, end):
-                    return found
+                if record := await self._last_between(topic, partition, first, end):
+                    return record
                 end, step = first, step * 16
         return None
 

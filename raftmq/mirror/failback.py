@@ -99,15 +99,17 @@ class Failback:
             if (new := copies.get(old.name)) is None:
                 plan.only_old.append(old.name)
                 continue
-            ours = await _lineage(self._old_cluster, old)
-            theirs = await _lineage(self._new_cluster, new)
-            if ours.mirror_source == new.identity:
+            old_lineage = await _lineage(self._old_cluster, old)
+            new_lineage = await _lineage(self._new_cluster, new)
+            if old_lineage.mirror_source == new.identity:
                 plan.finished.append(old.name)
-            elif objection := _objection(old, ours, new, theirs):
+            elif objection := _objection(old, old_lineage, new, new_lineage):
                 plan.refused[old.name] = objection
             else:
-                epoch = ours.epoch if ours.mirror_source else max(ours.epoch, theirs.epoch) + 1
-                plan.topics.append(Descent(old, new, theirs.promoted_at, epoch))
+                epoch = (
+                    old_lineage.epoch if old_lineage.mirror_source else max(old_lineage.epoch, new_lineage.epoch) + 1
+                )
+                plan.topics.append(Descent(old, new, new_lineage.promoted_at, epoch))
         return plan
 
     async def prepare(self, topics: Sequence[Descent]) -> list[Prepared]:
@@ -119,7 +121,7 @@ class Failback:
         self._groups = await self._new.consumer_groups(names)
         shared = await Bindings().export(self._new_cluster)
         self._own_bindings = [
-            one for key, one in (await Bindings().export(self._old_cluster)).items() if key not in shared
+            request for key, request in (await Bindings().export(self._old_cluster)).items() if key not in shared
         ]
         prepared = []
         for descent in topics:
@@ -164,69 +166,76 @@ class Failback:
     async def _prepare(self, descent: Descent) -> Prepared:
         old = descent.old
         new = descent.new
-        ours = await self._old.bounds(old, range(old.partitions))
+        old_bounds = await self._old.bounds(old, range(old.partitions))
         queues = await self._new.queue_positions(new)
-        theirs = await self._new.bounds(new, range(new.partitions))
-        if (len(ours), len(theirs)) != (old.partitions, new.partitions):
+        new_bounds = await self._new.bounds(new, range(new.partitions))
+        if (len(old_bounds), len(new_bounds)) != (old.partitions, new.partitions):
             raise _changed(old)
-        shared_ends = dict.fromkeys(ours, 0)
-        shared_ends |= {at: min(end, theirs[at].end) for at, end in enumerate(descent.promoted_at) if at in theirs}
+        shared_ends = dict.fromkeys(old_bounds, 0)
+        shared_ends |= {
+            at: min(end, new_bounds[at].end) for at, end in enumerate(descent.promoted_at) if at in new_bounds
+        }
         positions = {
-            (group, number): min(position.offset, ours[number].end)
-            for number in ours
+            (group, number): min(position.offset, old_bounds[number].end)
+            for number in old_bounds
             for group, position in queues.get(number, {}).items()
         }
 
         async def unmatched(offsets: Callable[[int], range]) -> AsyncGenerator[Unmatched, None]:
             readers = TopicReader(self._old, old), TopicReader(self._new, new)
-            for number in sorted(ours):
-                async with aclosing(unmatched_records(*readers, number, offsets(number), shared_ends[number])) as found:
-                    async for one in found:
-                        yield one
+            for number in sorted(old_bounds):
+                async with aclosing(
+                    unmatched_records(*readers, number, offsets(number), shared_ends[number])
+                ) as stream:
+                    async for record in stream:
+                        yield record
 
         def tail(number: int) -> range:
             return range(
-                max(ours[number].start, theirs[number].start, ours[number].end - TAIL_OFFSETS), ours[number].end
+                max(old_bounds[number].start, new_bounds[number].start, old_bounds[number].end - TAIL_OFFSETS),
+                old_bounds[number].end,
             )
 
         reason = ""
         if old.partitions > new.partitions:
             reason = "it has more partitions than in the new cluster"
-        elif any(bounds.end > shared_ends[number] for number, bounds in ours.items()):
+        elif any(bounds.end > shared_ends[number] for number, bounds in old_bounds.items()):
             reason = "it has offsets that were not copied before the promotion"
-        elif self._lacks_messages(old, ours, theirs, positions):
+        elif self._lacks_messages(old, old_bounds, new_bounds, positions):
             reason = "it has removed messages that groups in the new cluster have not finished"
-        elif [one async for one in unmatched(tail) if one.has_diverged or not new.is_compacted]:
+        elif [record async for record in unmatched(tail) if record.has_diverged or not new.is_compacted]:
             reason = "its last records differ from those in the new cluster"
 
         def endangered(number: int) -> range:
             """A mirror deletes what its source has deleted, and a seek drops the messages that are outside the log."""
-            start, end = ours[number]
-            return range(end if reason else min(end, max(start, theirs[number].start)))
+            start, end = old_bounds[number]
+            return range(end if reason else min(end, max(start, new_bounds[number].start)))
 
         async with aclosing(unmatched(endangered)) as records:
             await self._archive.save_records(old.name, records)
-        self._archive.save_bindings(old.name, [one for one in self._own_bindings if one.binding.topic == old.name])
+        self._archive.save_bindings(
+            old.name, [request for request in self._own_bindings if request.binding.topic == old.name]
+        )
         return Prepared(descent, reason, {key: at for key, at in positions.items() if key[0] in old.queue_groups})
 
     def _lacks_messages(
         self,
         old: SourceTopic,
-        ours: Mapping[int, Bounds],
-        theirs: Mapping[int, Bounds],
+        old_bounds: Mapping[int, Bounds],
+        new_bounds: Mapping[int, Bounds],
         positions: Mapping[tuple[str, int], int],
     ) -> bool:
         """Return whether a group of the new cluster needs a record that the old topic can no longer deliver. Queues do
         not read the compacted part of a log, which may reach to its end.
         """
         return any(
-            offset < (ours[number].end if old.is_compacted else ours[number].start)
+            offset < (old_bounds[number].end if old.is_compacted else old_bounds[number].start)
             for (_, number), offset in positions.items()
         ) or any(
-            max(commit.offset, theirs[number].start) < ours[number].start
+            max(commit.offset, new_bounds[number].start) < old_bounds[number].start
             for group in self._groups
             for (name, number), commit in group.commits.items()
-            if name == old.name and number in ours
+            if name == old.name and number in old_bounds
         )
 
     # -- positions ---------------------------------------------------------------------------------------------------
@@ -274,17 +283,19 @@ def _changed(topic: SourceTopic) -> MirrorError:
 
 def _objection(
     old: SourceTopic,
-    ours: mirrors_pb2.DescribeLineageResponse,
+    old_lineage: mirrors_pb2.DescribeLineageResponse,
     new: SourceTopic,
-    theirs: mirrors_pb2.DescribeLineageResponse,
+    new_lineage: mirrors_pb2.DescribeLineageResponse,
 ) -> str:
     """Return why `new` is not the latest promoted copy of `old`, or "" if it is."""
-    if theirs.mirror_source:
+    if new_lineage.mirror_source:
         return "it has not been promoted in the source"
-    if ours.mirror_source not in ("", PENDING + new.identity):
-        return f"it is a mirror of another topic ({ours.mirror_source})"
-    if ours.promoted_from == new.identity and (theirs.promoted_from != old.identity or ours.epoch > theirs.epoch):
+    if old_lineage.mirror_source not in ("", PENDING + new.identity):
+        return f"it is a mirror of another topic ({old_lineage.mirror_source})"
+    if old_lineage.promoted_from == new.identity and (
+        new_lineage.promoted_from != old.identity or old_lineage.epoch > new_lineage.epoch
+    ):
         return "it was last promoted in this cluster, so --from-raftmq and --bootstrap may be swapped"
-    if theirs.promoted_from != old.identity:
+    if new_lineage.promoted_from != old.identity:
         return "the source's topic is not a promoted copy of it, or was promoted before cluster version 14"
     return ""

@@ -63,18 +63,22 @@ def to_wire(findings: Iterable[Finding]) -> mirrors_pb2.Comparison:
 
     Those that do not fit are counted by kind. The counts name no topic, so no promotion overlooks what they stand for.
     """
-    ordered = sorted(set(findings), key=lambda one: (bool(one.text), one.is_limit, one))
+    ordered = sorted(set(findings), key=lambda finding: (bool(finding.text), finding.is_limit, finding))
     room = FINDINGS_MAX - 2 * len(Kind)
-    rest = [(one.kind, one.is_limit) for one in ordered[room:]]
+    rest = [(finding.kind, finding.is_limit) for finding in ordered[room:]]
     ordered[room:] = [
         Finding(kind, f"{rest.count((kind, is_limit)):,} more are not listed", is_limit=is_limit)
         for kind, is_limit in sorted(set(rest))
     ]
     cut = (
-        {**asdict(one), "text": one.text[:FINDING_TEXT_MAX], "group": one.group[:FINDING_TEXT_MAX]} for one in ordered
+        {**asdict(finding), "text": finding.text[:FINDING_TEXT_MAX], "group": finding.group[:FINDING_TEXT_MAX]}
+        for finding in ordered
     )
-    return mirrors_pb2.Comparison(findings=[mirrors_pb2.Finding(**one) for one in cut])
+    return mirrors_pb2.Comparison(findings=[mirrors_pb2.Finding(**fields) for fields in cut])
 
 
 def from_wire(comparison: mirrors_pb2.Comparison) -> tuple[Finding, ...]:
-    return tuple(Finding(one.kind, one.text, one.topic, one.group, one.is_limit) for one in comparison.findings)
+    return tuple(
+        Finding(finding.kind, finding.text, finding.topic, finding.group, finding.is_limit)
+        for finding in comparison.findings
+    )

@@ -110,9 +110,9 @@ class KafkaReader:
             while True:
                 await stream.changed.wait()
                 stream.changed.clear()
-                found, size, stream.buffered = stream.buffered, stream.size, None
-                if found is not None:
-                    yield found
+                source_slice, size, stream.buffered = stream.buffered, stream.size, None
+                if source_slice is not None:
+                    yield source_slice
                     stream.size -= size
                     self._drained.set()
                 if stream.error is not None:
@@ -142,15 +142,15 @@ class KafkaReader:
         The consumer follows a topic by name, so the topic id is checked after each poll.
         """
         identities = await self._identities({stream.topic.name for stream in polled}) if polled else {}
-        for stream, (found, error) in polled.items():
+        for stream, (source_slice, error) in polled.items():
             stream.error = _replaced(stream.topic, identities)
             if stream.error is None:
                 stream.error = error
-                stream.size += sum(map(len, found.records)) + RECORD_BYTES * len(found.records)
+                stream.size += sum(map(len, source_slice.records)) + RECORD_BYTES * len(source_slice.records)
                 if stream.buffered is None:
-                    stream.buffered = found
+                    stream.buffered = source_slice
                 else:
-                    stream.buffered.extend(found)
+                    stream.buffered.extend(source_slice)
             stream.changed.set()
 
     def _poll(self, streams: dict[Partition, _Stream]) -> dict[_Stream, tuple[Slice, Exception | None]]:
@@ -161,7 +161,7 @@ class KafkaReader:
         if ended := [key for key, stream in self._assigned.items() if streams.get(key) is not stream]:
             self._consumer.incremental_unassign([TopicPartition(*key) for key in ended])
             self._assigned = {key: stream for key, stream in self._assigned.items() if streams.get(key) is stream}
-        if new := [TopicPartition(*key, one.offset) for key, one in streams.items() if key not in self._assigned]:
+        if new := [TopicPartition(*key, stream.offset) for key, stream in streams.items() if key not in self._assigned]:
             self._consumer.incremental_assign(new)
         self._assigned = streams
         first = self._consumer.poll(POLL_S)
@@ -184,13 +184,13 @@ def _slice(partition: Partition, messages: list[Any]) -> tuple[Slice, Exception 
     """Convert the Kafka messages of one partition to raftmq records, up to the first error. Return the records and that
     error, if any.
     """
-    found = Slice(0)
-    add_offset, add_record = found.offsets.append, found.records.append
+    source_slice = Slice(0)
+    add_offset, add_record = source_slice.offsets.append, source_slice.records.append
     failure: Exception | None = None
     for message in messages:
         if (error := message.error()) is not None:
             if error.code() == KafkaError._PARTITION_EOF:
-                found.end = message.offset()
+                source_slice.end = message.offset()
                 continue
             failure = translate(error)
             break
@@ -203,9 +203,9 @@ def _slice(partition: Partition, messages: list[Any]) -> tuple[Slice, Exception 
             break
         add_offset(message.offset())
         add_record(encode_with_headers(message.key(), message.value(), rest + _timestamp(message.timestamp()[1])))
-    if found.offsets:
-        found.end = max(found.end, found.offsets[-1] + 1)
-    return found, failure
+    if source_slice.offsets:
+        source_slice.end = max(source_slice.end, source_slice.offsets[-1] + 1)
+    return source_slice, failure
 
 
 @lru_cache(64)

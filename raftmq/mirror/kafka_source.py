@@ -134,7 +134,10 @@ class KafkaSource:
         """
         futures = self._admin.describe_topics(confluent_kafka.TopicCollection(list(names)), request_timeout=TIMEOUT_S)
         described = await _results(futures, missing=KafkaError.UNKNOWN_TOPIC_OR_PART)
-        return {name: f"Kafka cluster {self._cluster_id}, topic id {one.topic_id}" for name, one in described.items()}
+        return {
+            name: f"Kafka cluster {self._cluster_id}, topic id {description.topic_id}"
+            for name, description in described.items()
+        }
 
     async def bounds(self, topic: SourceTopic, partitions: Collection[int]) -> Mapping[int, Bounds]:
         async def offsets(spec: Any) -> dict[int, int]:
@@ -142,7 +145,7 @@ class KafkaSource:
             futures = self._admin.list_offsets(
                 wanted, isolation_level=IsolationLevel.READ_UNCOMMITTED, request_timeout=TIMEOUT_S
             )
-            return {key.partition: found.offset for key, found in (await _results(futures)).items()}
+            return {key.partition: result.offset for key, result in (await _results(futures)).items()}
 
         starts = await offsets(kafka_admin.OffsetSpec.earliest())
         ends = await offsets(kafka_admin.OffsetSpec.latest())
@@ -170,12 +173,19 @@ class KafkaSource:
                 return SourceGroup(group, False, {}, str(error), is_forbidden=True)
             except Unavailable as error:
                 return SourceGroup(group, False, {}, error.message)
-            found = [one for result in results.values() for one in result.topic_partitions if one.topic in topics]
-            errors = "; ".join(sorted({one.error.str() for one in found if one.error is not None}))
+            committed = [
+                partition
+                for result in results.values()
+                for partition in result.topic_partitions
+                if partition.topic in topics
+            ]
+            errors = "; ".join(
+                sorted({partition.error.str() for partition in committed if partition.error is not None})
+            )
             commits = {
-                (one.topic, one.partition): Commit(one.offset, "")
-                for one in found
-                if one.error is None and one.offset >= 0
+                (partition.topic, partition.partition): Commit(partition.offset, "")
+                for partition in committed
+                if partition.error is None and partition.offset >= 0
             }
             return SourceGroup(group, states.get(group) is ConsumerGroupState.STABLE, commits, errors)
 

@@ -76,18 +76,18 @@ class OffsetCopier:
         async def copy_group(group: SourceGroup) -> list[Finding]:
             return await self._copy_group(group, present[group.name], ends, topic_ids)
 
-        findings = [finding for found in await for_each(groups, copy_group) for finding in found]
+        findings = [finding for group_findings in await for_each(groups, copy_group) for finding in group_findings]
         unreadable = [_unreadable(group) for group in listed if group.error]
         self.findings = {topic: list(unreadable) for topic in topic_ids}
         for finding in findings:
             self.findings[finding.topic].append(finding)
         self.failed_groups = Counter(
             topic
-            for topic, found in self.findings.items()
-            for one in found
-            if one.kind == Kind.OFFSETS and not one.is_limit
+            for topic, topic_findings in self.findings.items()
+            for finding in topic_findings
+            if finding.kind == Kind.OFFSETS and not finding.is_limit
         )
-        for finding in (*unreadable, *(one for one in findings if not one.is_limit)):
+        for finding in (*unreadable, *(finding for finding in findings if not finding.is_limit)):
             self._warn(finding.text)
 
     async def _committed(self, group: SourceGroup) -> tuple[str, Mapping[Partition, Commit]]:
@@ -104,13 +104,13 @@ class OffsetCopier:
             if key not in ends:
                 continue
             wanted = commit._replace(offset=min(commit.offset, ends[key]))
-            known = present.get(key)
+            existing = present.get(key)
             is_in_use = group.has_members or self._previous[group.name].get(key) != commit
-            if known is None or wanted.offset > known.offset:
+            if existing is None or wanted.offset > existing.offset:
                 changes.forward[key] = wanted
-            elif is_in_use and commit.offset < known.offset:
+            elif is_in_use and commit.offset < existing.offset:
                 changes.backward[key] = wanted
-            elif wanted.offset == known.offset and wanted != known and (is_in_use or not known.metadata):
+            elif wanted.offset == existing.offset and wanted != existing and (is_in_use or not existing.metadata):
                 changes.forward[key] = wanted
         return changes
 
@@ -137,14 +137,14 @@ class OffsetCopier:
             ]
 
         changes = self._changes(group, present, ends)
-        ahead = {key for key, one in group.commits.items() if key in present and present[key].offset > one.offset}
+        ahead = {key for key, commit in group.commits.items() if key in present and present[key].offset > commit.offset}
         annotated = {
             key
-            for key, one in group.commits.items()
+            for key, commit in group.commits.items()
             if key in present
             and key not in changes.forward
-            and present[key].offset == one.offset
-            and present[key] != one
+            and present[key].offset == commit.offset
+            and present[key] != commit
         }
         failed: list[Finding] = []
         try:
@@ -154,7 +154,9 @@ class OffsetCopier:
             ahead -= changes.backward.keys()
         except GroupNotEmpty:
             behind = (
-                key for key, one in changes.forward.items() if key not in present or present[key].offset < one.offset
+                key
+                for key, commit in changes.forward.items()
+                if key not in present or present[key].offset < commit.offset
             )
             failed = findings(behind, "are not copied while it has members in this cluster: stop them for a moment")
         except RaftmqError as error:

@@ -111,12 +111,12 @@ class PartitionCopier:
         self.is_working |= last is None and bounds.end <= max(copied.end, bounds.start)
         first = max(copied.end, bounds.start) if last is None else last.offset
         async with aclosing(self._source.read(self.source_topic, partition, first)) as slices:
-            async for found in slices:
-                if last is not None and found.end > last.offset:
-                    self._expect_same(last, found)
+            async for source_slice in slices:
+                if last is not None and source_slice.end > last.offset:
+                    self._expect_same(last, source_slice)
                     last = None
-                await self._append(found)
-                self.is_working |= last is None and (found.end > copied.end or copied.end == bounds.end)
+                await self._append(source_slice)
+                self.is_working |= last is None and (source_slice.end > copied.end or copied.end == bounds.end)
 
     async def _expect_no_loss(self, copied: Bounds, bounds: Bounds) -> None:
         """Raise MirrorError if the source has deleted records that the mirrored topic should have."""
@@ -137,18 +137,20 @@ class PartitionCopier:
         except PreconditionFailed:
             raise MirrorFenced(f"topic {self._topic.name} was promoted") from None
         return any(
-            one.partition == self._partition and one.HasField("report_age") and not one.source_end_offset
-            for one in described.partitions
+            partition.partition == self._partition
+            and partition.HasField("report_age")
+            and not partition.source_end_offset
+            for partition in described.partitions
         )
 
-    def _expect_same(self, last: LastRecord, found: Slice) -> None:
+    def _expect_same(self, last: LastRecord, source_slice: Slice) -> None:
         """Raise SourceChanged if the last copied record is missing or different in the source.
 
         A missing record is accepted if log compaction may have removed it.
         """
-        at = bisect_left(found.offsets, last.offset)
-        if at < len(found.offsets) and found.offsets[at] == last.offset:
-            if is_same_record(parse_record(found.records[at]), last.record, last.append_time_ms):
+        at = bisect_left(source_slice.offsets, last.offset)
+        if at < len(source_slice.offsets) and source_slice.offsets[at] == last.offset:
+            if is_same_record(parse_record(source_slice.records[at]), last.record, last.append_time_ms):
                 return
         elif self.source_topic.is_compacted:
             return
@@ -158,12 +160,12 @@ class PartitionCopier:
             f"offset {last.offset}",
         )
 
-    async def _append(self, found: Slice) -> None:
+    async def _append(self, source_slice: Slice) -> None:
         assert self.position is not None
-        self.source_end = max(self.source_end, found.end)
+        self.source_end = max(self.source_end, source_slice.end)
         if self._seals is not None:
-            await self._seals.renew(self.source_topic.name, found)
-        for append in pack(found, self.position):
+            await self._seals.renew(self.source_topic.name, source_slice)
+        for append in pack(source_slice, self.position):
             await self._destination.append(self._topic, self._partition, append, self.source_end)
             self.position = append.end_offset
             self.copied_records += 0 if append.batch is None else append.batch.header.count
@@ -182,19 +184,21 @@ async def continues_source(
     numbers = range(source_topic.partitions)
     if source_topic.failure is not None or len(topic.partitions) < len(numbers):
         return False
-    own = await destination.bounds(topic.name, topic.topic_id, numbers)
+    destination_bounds = await destination.bounds(topic.name, topic.topic_id, numbers)
     for number, bounds in source_bounds.items():
-        if own[number].end < bounds.end:
+        if destination_bounds[number].end < bounds.end:
             return False
         if bounds.start == bounds.end:
             continue
-        last = await destination.last_record(topic, number, Bounds(max(own[number].start, bounds.start), bounds.end))
+        last = await destination.last_record(
+            topic, number, Bounds(max(destination_bounds[number].start, bounds.start), bounds.end)
+        )
         if last is None or last.offset >= bounds.end:
             return False
         async with asyncio.timeout(TIMEOUT_MS / 1000), aclosing(source.read(source_topic, number, last.offset)) as read:
-            found = await anext(read, Slice(0))
-        if found.offsets[:1] != [last.offset] or not is_same_record(
-            parse_record(found.records[0]), last.record, last.append_time_ms
+            source_slice = await anext(read, Slice(0))
+        if source_slice.offsets[:1] != [last.offset] or not is_same_record(
+            parse_record(source_slice.records[0]), last.record, last.append_time_ms
         ):
             return False
     return True

@@ -116,14 +116,20 @@ def _age_ms(topic: TopicStatus) -> float:
 
 def findings_of(topics: Sequence[TopicStatus], patterns: Sequence[str] = ("*",)) -> list[Finding]:
     """Return what the last reports of `topics` say about the topics that match `patterns`, and about the cluster."""
-    found: set[Finding] = set()
+    findings: set[Finding] = set()
     current = {topic.topic for topic in _reported(topics)}
     for topic in topics:
-        found |= {one for one in topic.findings or () if topic.topic in current or one.topic == topic.topic}
+        findings |= {
+            finding for finding in topic.findings or () if topic.topic in current or finding.topic == topic.topic
+        }
         if topic.findings is None and topic.failed_groups:
             text = f"the offsets of consumer groups ({topic.failed_groups}) in topic {topic.topic} could not be copied"
-            found.add(Finding(Kind.OFFSETS, text, topic.topic))
-    return sorted(one for one in found if not one.topic or any(fnmatchcase(one.topic, wanted) for wanted in patterns))
+            findings.add(Finding(Kind.OFFSETS, text, topic.topic))
+    return sorted(
+        finding
+        for finding in findings
+        if not finding.topic or any(fnmatchcase(finding.topic, wanted) for wanted in patterns)
+    )
 
 
 def is_compared(topics: Sequence[TopicStatus]) -> bool:
@@ -167,19 +173,27 @@ async def wait_for_mirror(
                 topics = await describe_topics(destination, names)
                 reported = _reported(topics)
                 silent = [topic.topic for topic in reported if _age_ms(topic) >= total_ms]
-                partitions = {(topic.topic, one.partition): one for topic in reported for one in topic.partitions}
-                latest = {key: one.source_end_offset for key, one in partitions.items()}
+                partitions = {
+                    (topic.topic, partition.partition): partition
+                    for topic in reported
+                    for partition in topic.partitions
+                }
+                latest = {key: partition.source_end_offset for key, partition in partitions.items()}
                 if not is_source_live and (latest != ends or any(topic.lag for topic in reported)):
                     since = loop.time()
                     reports = 0
                     ends = latest
                 elif all(_age_ms(topic) < waited_ms for topic in reported):
                     since, reports, ends = loop.time(), reports + 1, latest | ends
-                    subjects = {(one.kind, one.topic, one.group) for one in findings_of(topics) if not one.is_limit}
+                    subjects = {
+                        (finding.kind, finding.topic, finding.group)
+                        for finding in findings_of(topics)
+                        if not finding.is_limit
+                    }
                     state = is_compared(topics), subjects
                     has_settled = state in (previous, (True, set()))
                     previous = state
-                    has_caught_up = all(one.end_offset >= ends[key] for key, one in partitions.items())
+                    has_caught_up = all(partition.end_offset >= ends[key] for key, partition in partitions.items())
                     if reports >= REPORTS and has_settled and has_caught_up:
                         return Confirmation(topics, True, [])
     return Confirmation(await describe_topics(destination, names, last_known=True), False, silent)

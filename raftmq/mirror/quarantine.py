@@ -54,7 +54,7 @@ class Quarantine:
         return self._entries[topic].failure
 
     def findings(self) -> list[Finding]:
-        return [Finding(Kind.TOPICS, _describe(topic, one.failure), topic) for topic, one in self._entries.items()]
+        return [Finding(Kind.TOPICS, _describe(topic, entry.failure), topic) for topic, entry in self._entries.items()]
 
 
 def _describe(topic: str, failure: Failure) -> str:

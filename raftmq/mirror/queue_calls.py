@@ -32,8 +32,8 @@ class QueueCalls:
         begun = await self._call(rpc_methods.BEGIN_QUEUE_COPY, wire.BeginQueueCopyRequest(**self._names))
         return begun.fencing_token, await self._completed(begun.pages)
 
-    async def write(self, token: bytes, found: wire.QueueRange) -> wire.WriteQueueRangeResponse:
-        request = wire.WriteQueueRangeRequest(**self._names, fencing_token=token, range=found)
+    async def write(self, token: bytes, queue_range: wire.QueueRange) -> wire.WriteQueueRangeResponse:
+        request = wire.WriteQueueRangeRequest(**self._names, fencing_token=token, range=queue_range)
         return await self._call(rpc_methods.WRITE_QUEUE_RANGE, request)
 
     async def restart(self, token: bytes, offset: int) -> wire.WriteQueueRangeResponse:

@@ -53,7 +53,7 @@ class Differences(NamedTuple):
     """The number of comparisons that could not be completed."""
 
     def plus(self, other: Differences) -> Differences:
-        return Differences(*(mine + theirs for mine, theirs in zip(self, other, strict=True)))
+        return Differences(*(count + other_count for count, other_count in zip(self, other, strict=True)))
 
 
 class Copied(NamedTuple):
@@ -77,7 +77,7 @@ class _Listing:
     def __init__(self, wire: QueuePages) -> None:
         self.wire = wire
         self.last = wire.unread_offset >> SHIFT
-        self.pages = {one.page: one for one in wire.pages}
+        self.pages = {page.page: page for page in wire.pages}
         self.numbers = sorted({*self.pages, self.last})
 
     def get(self, page: int) -> QueuePage | None:
@@ -103,51 +103,53 @@ class QueueCopier:
         release. The caller must then copy the group's position alone.
         """
         try:
-            token, own = await self.copy.begin()
+            token, copy_pages = await self.copy.begin()
             try:
-                return await self._copy(token, own)
+                return await self._copy(token, copy_pages)
             except (Unimplemented, PermissionDenied):
-                if own.settled:  # what was copied earlier can no longer be checked
-                    await self.copy.restart(token, own.lowest_unfinished)
+                if copy_pages.settled:  # what was copied earlier can no longer be checked
+                    await self.copy.restart(token, copy_pages.lowest_unfinished)
                 raise
         except _UNAVAILABLE:
             return None
 
-    async def _copy(self, token: bytes, own: QueuePages) -> Copied:
+    async def _copy(self, token: bytes, copy_pages: QueuePages) -> Copied:
         source = await self.source.pages()
         position = source.lowest_unfinished
-        if source.end_offset < own.end_offset:  # truncated, which the partition's copier reports
+        if source.end_offset < copy_pages.end_offset:  # truncated, which the partition's copier reports
             return Copied(position, Differences(interrupted=1))
         try:
-            is_far_ahead = own.unread_offset > source.unread_offset + REOPENED_MAX
-            if is_far_ahead or max(position, own.log_start_offset) < own.start_offset:
+            is_far_ahead = copy_pages.unread_offset > source.unread_offset + REOPENED_MAX
+            if is_far_ahead or max(position, copy_pages.log_start_offset) < copy_pages.start_offset:
                 if (await self.copy.restart(token, position)).is_superseded:
                     raise _Superseded
-                own = await self.copy.pages()
-            return Copied(position, await self._copy_pages(token, _Listing(source), _Listing(own)))
+                copy_pages = await self.copy.pages()
+            return Copied(position, await self._copy_pages(token, _Listing(source), _Listing(copy_pages)))
         except _Superseded:
             return Copied(position, Differences(interrupted=1))
 
-    async def _copy_pages(self, token: bytes, source: _Listing, own: _Listing) -> Differences:
-        pages = sorted({*source.numbers, *range(source.last, own.last + 1)})
+    async def _copy_pages(self, token: bytes, source: _Listing, copy_listing: _Listing) -> Differences:
+        pages = sorted({*source.numbers, *range(source.last, copy_listing.last + 1)})
         self._compared = {page: self._compared[page] for page in pages if page in self._compared}
         total = Differences()
-        end = own.wire.end_offset
+        end = copy_listing.wire.end_offset
         for previous, page in zip([-1, *pages], pages, strict=False):
-            theirs = source.get(page) or _UNREAD
-            ours = own.get(page)
+            source_page = source.get(page) or _UNREAD
+            copy_page = copy_listing.get(page)
             if (previous + 1) << SHIFT > end:  # none of these records is copied yet
-                finished = (page - previous) * WIDTH - theirs.unfinished
-                total = total.plus(Differences(finished, dead_letters=theirs.dead_letters))
+                finished = (page - previous) * WIDTH - source_page.unfinished
+                total = total.plus(Differences(finished, dead_letters=source_page.dead_letters))
                 continue
-            found = None if own.has_unfinished(previous + 1, page) else self._known(page, theirs, ours)
-            total = total.plus(await self._copy_page(token, page, end) if found is None else found)
+            differences = (
+                None if copy_listing.has_unfinished(previous + 1, page) else self._known(page, source_page, copy_page)
+            )
+            total = total.plus(await self._copy_page(token, page, end) if differences is None else differences)
         return total
 
-    def _known(self, page: int, theirs: QueuePage, ours: QueuePage | None) -> Differences | None:
+    def _known(self, page: int, source_page: QueuePage, copy_page: QueuePage | None) -> Differences | None:
         """Return the differences in a page if its digests tell them."""
-        digests = theirs.digest, _FINISHED if ours is None else ours.digest
-        if digests[0] == digests[1] and not theirs.dead_letters:
+        digests = source_page.digest, _FINISHED if copy_page is None else copy_page.digest
+        if digests[0] == digests[1] and not source_page.dead_letters:
             return Differences()
         compared = self._compared.get(page)
         return compared.differences if compared and compared.digests == digests else None

@@ -66,7 +66,9 @@ class RaftmqSource:
         ]
 
     def _describe(self, topic: TopicDescription, queue_groups: Mapping[str, QueueSettings]) -> SourceTopic:
-        settings = {one.name: getattr(topic, one.name) for one in TOPIC_SETTINGS if one.name not in NOT_COPIED}
+        settings = {
+            setting.name: getattr(topic, setting.name) for setting in TOPIC_SETTINGS if setting.name not in NOT_COPIED
+        }
         configs = topic.kafka_settings.split()
         settings["kafka_settings"] = " ".join(config for config in configs if config != APPEND_TIME)
         identity = f"raftmq cluster {self._client.cluster_id}, topic id {topic.topic_id}"
@@ -102,8 +104,8 @@ class RaftmqSource:
             if epoch not in (None, fetched.header.leader_epoch):
                 return
             epoch = fetched.header.leader_epoch
-            for found in _slices(topic, partition, fetched, offset):
-                yield found
+            for source_slice in _slices(topic, partition, fetched, offset):
+                yield source_slice
             offset = fetched.next_offset
 
     async def held_messages(self, topic: SourceTopic, partition: int, first: int, end: int) -> Slice:
@@ -113,7 +115,7 @@ class RaftmqSource:
         Each state is listed separately, so a message that changes its state meanwhile can be missed. A second pass
         makes that unlikely.
         """
-        found: dict[int, bytes] = {}
+        records_by_offset: dict[int, bytes] = {}
         for _, group, state in product(range(2), topic.queue_groups, _UNACKNOWLEDGED):
             request = queue_pb2.PeekRequest(
                 topic=topic.name, group=group, partition=partition, state=state, offset=first, max_messages=1
@@ -122,11 +124,11 @@ class RaftmqSource:
                 peeked = await self._connection.read(rpc_methods.PEEK, request)
                 for message in peeked.messages:
                     if message.offset < end and message.HasField("record"):
-                        found[message.offset] = _encode(topic, message.record, message.append_time_ms)
+                        records_by_offset[message.offset] = _encode(topic, message.record, message.append_time_ms)
                 request.offset = peeked.messages[-1].offset + 1 if peeked.messages else end
                 request.max_messages = PEEK_MESSAGES
-        offsets = sorted(found)
-        records = [found[offset] for offset in offsets]
+        offsets = sorted(records_by_offset)
+        records = [records_by_offset[offset] for offset in offsets]
         priorities = (record.priority for record in types_pb2.RecordSet.FromString(b"".join(records)).records)
         return Slice(end, offsets, records, min(max(priorities, default=0), PRIORITY_MAX))
 
@@ -181,14 +183,14 @@ def _position(counts: queue_pb2.QueueCounts, end: int) -> QueuePosition:
 
 def _slices(topic: SourceTopic, partition: int, fetched: broker_pb2.FetchResponse, offset: int) -> Iterator[Slice]:
     """Decode the records of a fetch response from `offset` on, in chunks, because decompressed batches may be large."""
-    found = Slice(offset)
+    source_slice = Slice(offset)
     size = 0
     for stored in fetched.batches:
         if stored.header.flags & FLAG_CONTROL:
             continue
         if size >= BATCH_BYTES:
-            yield found
-            found = Slice(found.end)
+            yield source_slice
+            source_slice = Slice(source_slice.end)
             size = 0
         try:
             if crc32c(stored.records) != stored.header.crc32c:
@@ -204,12 +206,12 @@ def _slices(topic: SourceTopic, partition: int, fetched: broker_pb2.FetchRespons
         records = record_set.records[:]
         for at, record in zip(record_offsets(stored.header, records, stored.base_offset), records, strict=True):
             if at >= offset:
-                found.offsets.append(at)
-                found.records.append(_encode(topic, record, stored.append_time_ms))
-                found.end = at + 1
-        found.priority, size = max(found.priority, stored.header.priority), size + len(raw)
-    found.end = max(found.end, fetched.next_offset)
-    yield found
+                source_slice.offsets.append(at)
+                source_slice.records.append(_encode(topic, record, stored.append_time_ms))
+                source_slice.end = at + 1
+        source_slice.priority, size = max(source_slice.priority, stored.header.priority), size + len(raw)
+    source_slice.end = max(source_slice.end, fetched.next_offset)
+    yield source_slice
 
 
 def _encode(topic: SourceTopic, record: types_pb2.Record, append_time_ms: int) -> bytes:

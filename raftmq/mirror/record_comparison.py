@@ -13,19 +13,19 @@ from raftmq.mirror.source import MirrorError, Source, SourceTopic
 from raftmq.v1 import types_pb2
 
 
-def is_same_record(source: types_pb2.Record, own: types_pb2.Record, own_append_time_ms: int = 0) -> bool:
+def is_same_record(source: types_pb2.Record, copy: types_pb2.Record, own_append_time_ms: int = 0) -> bool:
     """Return whether two records have the same key, value, headers and timestamp. Seals differ between clusters.
 
     After a failback, either record may be the original. It has no `source_append_time_ms`, and with LogAppendTime its
     copy has its append time as the timestamp. Times are compared in seconds, because log compaction rounds them.
     """
-    if _content(source) != _content(own):
+    if _content(source) != _content(copy):
         return False
     source_ms = source.source_append_time_ms
-    own_ms = own.source_append_time_ms or (own_append_time_ms if source_ms else 0)
-    if timestamp_of(source, 0) // 1000 == timestamp_of(own, own_ms) // 1000:
+    own_ms = copy.source_append_time_ms or (own_append_time_ms if source_ms else 0)
+    if timestamp_of(source, 0) // 1000 == timestamp_of(copy, own_ms) // 1000:
         return True
-    has_append_time = source.timestamp_ms == source_ms or own.timestamp_ms == own_ms
+    has_append_time = source.timestamp_ms == source_ms or copy.timestamp_ms == own_ms
     return bool(source_ms) and has_append_time and source_ms // 1000 == own_ms // 1000
 
 
@@ -55,11 +55,11 @@ class TopicReader(NamedTuple):
                 first = bounds.start
                 continue
             async with aclosing(self.source.read(self.topic, partition, first)) as slices:
-                async for found in slices:
-                    for offset, encoded in zip(found.offsets, found.records, strict=True):
+                async for source_slice in slices:
+                    for offset, encoded in zip(source_slice.offsets, source_slice.records, strict=True):
                         if offset < end:
                             yield offset, parse_record(encoded)
-                    if (first := found.end) >= end:
+                    if (first := source_slice.end) >= end:
                         return
 
 
@@ -80,15 +80,15 @@ async def unmatched_records(
 
     From `shared_end` on, both sides were written independently, so even equal records are different messages.
     """
-    ours = old.records(partition, offsets.start, offsets.stop)
-    theirs = new.records(partition, offsets.start, min(offsets.stop, shared_end))
+    old_records = old.records(partition, offsets.start, offsets.stop)
+    new_records = new.records(partition, offsets.start, min(offsets.stop, shared_end))
     at = -1
     other = types_pb2.Record()
-    async with aclosing(ours), aclosing(theirs):
-        async for offset, record in ours:
+    async with aclosing(old_records), aclosing(new_records):
+        async for offset, record in old_records:
             while at < offset:
                 try:
-                    at, other = await anext(theirs)
+                    at, other = await anext(new_records)
                 except StopAsyncIteration:
                     at = offsets.stop
             if at != offset:

@@ -43,9 +43,9 @@ class MirrorOptions:
     """The ``state_catalog.OPTIONS`` that are chosen for a raftmq source."""
 
     def selects(self, name: str) -> bool:
-        patterns = (one for one in self.topics if one.startswith("__") or not name.startswith("__"))
-        return any(fnmatchcase(name, one) for one in patterns) and not any(
-            fnmatchcase(name, one) for one in self.exclude
+        patterns = (pattern for pattern in self.topics if pattern.startswith("__") or not name.startswith("__"))
+        return any(fnmatchcase(name, pattern) for pattern in patterns) and not any(
+            fnmatchcase(name, pattern) for pattern in self.exclude
         )
 
 
@@ -67,7 +67,7 @@ class Mirror:
         self._seals = SealRenewer(source.cluster, self._destination, warn) if source.cluster else None
         self._limits = state_catalog.limits(options.include, is_kafka=source.cluster is None)
         if options.exclude or "*" not in options.topics:
-            chosen = " or ".join(options.topics) + "".join(f", but not {one}" for one in options.exclude)
+            chosen = " or ".join(options.topics) + "".join(f", but not {pattern}" for pattern in options.exclude)
             self._limits.append(Finding(Kind.TOPICS, f"only topics that match {chosen} are copied", is_limit=True))
         self._promoted: set[int] = set()
         """The ids of the destination's writable topics that this mirror copied until their promotion."""
@@ -113,7 +113,7 @@ class Mirror:
                 for number, copier in enumerate(mirrored.copiers)
                 if copier.position is not None
             }
-            await self._offsets.copy(ends, {name: one.topic.topic_id for name, one in self.topics.items()})
+            await self._offsets.copy(ends, {name: mirrored.topic.topic_id for name, mirrored in self.topics.items()})
             await self._report()
         except RaftmqError as error:
             if not is_transient(error):
@@ -288,9 +288,9 @@ class Mirror:
         cluster at its address must not empty the standby.
         """
         copies = {
-            name: one
-            for name, one in sources.items()
-            if name in present and present[name].mirror_source == one.identity
+            name: source_topic
+            for name, source_topic in sources.items()
+            if name in present and present[name].mirror_source == source_topic.identity
         }
         if copies:
             writable = {name for name, topic in present.items() if not topic.mirror_source}
@@ -317,7 +317,9 @@ class Mirror:
             if mirrored.findings is not None and all(copier.is_working for copier in mirrored.copiers):
                 self._quarantine.release(name)
         shared = [*self._limits, *self._findings, *self._quarantine.findings()]
-        shared += [one for topic in self.topics.values() for one in topic.findings or () if one.kind == Kind.TOPICS]
+        shared += [
+            finding for topic in self.topics.values() for finding in topic.findings or () if finding.kind == Kind.TOPICS
+        ]
 
         async def report(mirrored: MirroredTopic) -> None:
             name = mirrored.topic.name
@@ -325,4 +327,6 @@ class Mirror:
                 findings = [*shared, *self._offsets.findings.get(name, ())]
                 await self._sync.report(mirrored, self._offsets.failed_groups[name], findings)
 
-        await for_each(list(self.topics.values()), lambda one: self._isolated(one.topic.name, report(one)))
+        await for_each(
+            list(self.topics.values()), lambda mirrored: self._isolated(mirrored.topic.name, report(mirrored))
+        )

@@ -29,15 +29,15 @@ class SealRenewer:
         self._warn = warn
         self._retry_at = 0.0
 
-    async def renew(self, topic: str, found: Slice) -> None:
+    async def renew(self, topic: str, source_slice: Slice) -> None:
         now = asyncio.get_running_loop().time()
         if now < self._retry_at:
             return
         try:
-            for records in _sealed(found):
+            for records in _sealed(source_slice):
                 await self._renew(topic, records)
                 for index, record in records.items():
-                    found.records[index] = types_pb2.RecordSet(records=[record]).SerializeToString()
+                    source_slice.records[index] = types_pb2.RecordSet(records=[record]).SerializeToString()
         except (PermissionDenied, Unimplemented) as error:
             self._retry_at = now + RETRY_S
             self._warn(
@@ -57,11 +57,11 @@ class SealRenewer:
             replace_seal(seal.name, in_order[seal.record], seal.value)
 
 
-def _sealed(found: Slice) -> Iterator[dict[int, types_pb2.Record]]:
+def _sealed(source_slice: Slice) -> Iterator[dict[int, types_pb2.Record]]:
     """Yield the records that have seals by their index, as many at a time as fit into a request."""
     records = dict[int, types_pb2.Record]()
     size = 0
-    for index, encoded in enumerate(found.records):
+    for index, encoded in enumerate(source_slice.records):
         if b"seal" in encoded and seal_names(record := parse_record(encoded)):
             if records and size + len(encoded) > BATCH_BYTES:
                 yield records

@@ -222,13 +222,13 @@ OPTIONS = tuple(dict.fromkeys(state.option for state in STATES if state.option))
 
 def copied_definitions(included: Collection[str]) -> list[Definition[Any]]:
     """Return the definitions to copy, given the `OPTIONS` that the operator has chosen."""
-    return [one.definition for one in STATES if one.definition and (not one.option or one.option in included)]
+    return [state.definition for state in STATES if state.definition and (not state.option or state.option in included)]
 
 
 def limits(included: Collection[str], *, is_kafka: bool) -> list[Finding]:
     """Return the limits that a mirror has whatever its topics are."""
-    states = [*(one for one in STATES if one.applies_to_kafka), *KAFKA_STATES] if is_kafka else STATES
-    return [Finding(one.kind, is_limit=True) for one in states if one.limit and one.option not in included]
+    states = [*(state for state in STATES if state.applies_to_kafka), *KAFKA_STATES] if is_kafka else STATES
+    return [Finding(state.kind, is_limit=True) for state in states if state.limit and state.option not in included]
 
 
 def explain(finding: Finding) -> str:

@@ -146,13 +146,15 @@ class TopicSync:
         positions: dict[int, dict[str, QueuePosition]] = {}
         if len(copied) < len(numbers) * len(mirrored.source.queue_groups):
             for number, groups in (await self._source.queue_positions(mirrored.source)).items():
-                positions[number] = {group: one for group, one in groups.items() if (number, group) not in copied}
+                positions[number] = {
+                    group: queue_group for group, queue_group in groups.items() if (number, group) not in copied
+                }
         bounds = await self._source.bounds(mirrored.source, numbers)
         name = mirrored.topic.name
         findings = [*mirrored.findings, *_copy_differences(name, copied), *_queue_differences(name, positions), *shared]
         starts = {number: bounds[number].start for number in numbers}
-        for (number, _), one in copied.items():
-            starts[number] = min(starts[number], one.position)
+        for (number, _), result in copied.items():
+            starts[number] = min(starts[number], result.position)
 
         async def report(number: int) -> None:
             offsets = {group: position.offset for group, position in positions.get(number, {}).items()}
@@ -195,10 +197,10 @@ class TopicSync:
         copier = mirrored.copiers[number]
         topic = mirrored.topic
         copier.source_end = bounds.end
-        known = {group: offset for group, offset in positions.items() if group in mirrored.queue_groups}
+        group_positions = {group: offset for group, offset in positions.items() if group in mirrored.queue_groups}
         comparison = to_wire(findings) if number == 0 else None
         with suppress(UnknownQueueGroup):  # the partition's leader does not know a new group yet
-            await self._destination.report(topic, number, bounds.end, known, failed_groups, comparison)
+            await self._destination.report(topic, number, bounds.end, group_positions, failed_groups, comparison)
             start = min(bounds.start, copier.position or 0, *positions.values())
             if start > mirrored.deleted_before.get(number, 0):
                 with suppress(PreconditionFailed):  # a queue group that exists only here still needs the records
@@ -214,8 +216,8 @@ def _lacks_moved_keys(source: SourceTopic, copy: TopicDescription) -> bool:
 
 def _copy_differences(topic: str, copied: Mapping[tuple[int, str], Copied]) -> Iterator[Finding]:
     totals: dict[str, Differences] = {}
-    for (_, group), one in copied.items():
-        totals[group] = totals.get(group, Differences()).plus(one.differences)
+    for (_, group), result in copied.items():
+        totals[group] = totals.get(group, Differences()).plus(result.differences)
     for group, total in totals.items():
         for count, kind, text in (
             (total.unfinished, Kind.ACKNOWLEDGEMENTS, "has finished messages (up to {:,}) that are not copied yet"),
@@ -233,14 +235,14 @@ def _queue_differences(topic: str, positions: Mapping[int, Mapping[str, QueuePos
     source's first unfinished message, and treats all later ones as ready.
     """
     for group in {group for partition in positions.values() for group in partition}:
-        found = [partition[group] for partition in positions.values() if group in partition]
+        group_positions = [partition[group] for partition in positions.values() if group in partition]
         queue = f"queue group {group} of topic {topic}"
-        if finished := sum(position.finished_later for position in found):
+        if finished := sum(position.finished_later for position in group_positions):
             text = (
                 f"{queue} would deliver finished messages again (up to {finished:,}), because they follow one that is "
                 "scheduled, in flight or dead-lettered"
             )
             yield Finding(Kind.ACKNOWLEDGEMENTS, text, topic, group)
-        if parked := sum(position.dead_letters for position in found):
+        if parked := sum(position.dead_letters for position in group_positions):
             text = f"{queue} would deliver its dead letters ({parked:,}) again: redrive or drop them in the source"
             yield Finding(Kind.DEAD_LETTERS, text, topic, group)
