@@ -56,7 +56,7 @@ def with_bind_address(config: NodeConfig) -> NodeConfig:
 
 def _resolve(host: str) -> list[str]:
     try:
-        return [str(found[4][0]) for found in socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)]
+        return [str(address_info[4][0]) for address_info in socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)]
     except socket.gaierror as error:
         raise socket.gaierror(error.errno, f"the host name {host} cannot be resolved: {error.strerror}") from None
 

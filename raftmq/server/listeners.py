@@ -43,7 +43,7 @@ def client_listeners(config: NodeConfig, security: Security) -> list[ClientListe
         keepalive_ms=config.cluster.timeouts.client_keepalive_ms,
         certificate_watch=security.certificate_watch,
     )
-    own = ClientListener(
+    default_listener = ClientListener(
         profile,
         entry.bind_host,
         entry.own_ports,
@@ -52,10 +52,13 @@ def client_listeners(config: NodeConfig, security: Security) -> list[ClientListe
         serves_console=config.serves_console,
         serves_reflection=config.serves_reflection,
     )
-    return [own, *(_named(config, own, name, listener) for name, listener in entry.named_listeners.items())]
+    return [
+        default_listener,
+        *(_named(config, default_listener, name, listener) for name, listener in entry.named_listeners.items()),
+    ]
 
 
-def _named(config: NodeConfig, own: ClientListener, name: str, entry: ListenerEntry) -> ClientListener:
+def _named(config: NodeConfig, default_listener: ClientListener, name: str, entry: ListenerEntry) -> ClientListener:
     cluster = config.cluster
     files = config.tls_files
     required = entry.client_certificates
@@ -67,15 +70,15 @@ def _named(config: NodeConfig, own: ClientListener, name: str, entry: ListenerEn
             NodeFiles(files.roots, entry.certificate or files.certificate, entry.key or files.key),
             accepts_both=cluster.accepts_both and not (entry.tls or required),
             knows_by_certificate=cluster.knows_by_certificate if required is None else required,
-            certificate_watch=own.profile.certificate_watch,
+            certificate_watch=default_listener.profile.certificate_watch,
         )
     host = config.entry.bind_host_of(entry)
     return ClientListener(
-        replace(own.profile, name=name, allows_plain_text_passwords=entry.allow_plain_text_passwords),
+        replace(default_listener.profile, name=name, allows_plain_text_passwords=entry.allow_plain_text_passwords),
         host,
         entry.ports,
         security,
-        grpc_needs_certificate=own.grpc_needs_certificate if required is None else required,
+        grpc_needs_certificate=default_listener.grpc_needs_certificate if required is None else required,
         serves_console=is_loopback(host) if cluster.console is None else cluster.console,
         serves_reflection=is_loopback(host) if cluster.reflection is None else cluster.reflection,
     )

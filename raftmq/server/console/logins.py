@@ -37,7 +37,9 @@ class Logins:
         self._gateway = gateway
         permissions = observed.config.cluster.permissions
         entries = () if permissions is None else permissions.tokens
-        self._providers = {one.issuer: Provider(one.to_issuer(), one.console) for one in entries if one.console}
+        self._providers = {
+            entry.issuer: Provider(entry.to_issuer(), entry.console) for entry in entries if entry.console
+        }
         self._accounts = None if permissions is None else Accounts(permissions)
 
     async def who(self, request: web.Request) -> web.Response:
@@ -60,7 +62,7 @@ class Logins:
             "user": caller.name,
             "needsLogin": is_outside,
             "cluster": cluster,
-            "providers": [{"issuer": one.issuer, "name": one.name} for one in self._providers.values()],
+            "providers": [{"issuer": provider.issuer, "name": provider.name} for provider in self._providers.values()],
             **({} if is_outside else {**self._nodes(), "account": self._account(caller)}),
         }
         response = web.json_response(fields, headers=NO_STORE)
@@ -81,7 +83,7 @@ class Logins:
         others = [node for node in config.cluster.nodes if node.id != config.node_id]
         return {
             "node": config.node_id,
-            "others": [{"node": one.id, "host": one.host, "port": one.http_port} for one in others],
+            "others": [{"node": node.id, "host": node.host, "port": node.http_port} for node in others],
         }
 
     async def login(self, request: web.Request) -> web.Response:

@@ -229,17 +229,19 @@ class Provider:
         """Return the provider's metadata. It is not kept for long, so that users learn here of a provider's outage."""
         if self._discovery is not None and time.monotonic() - self._discovery.read_at < DISCOVERY_KEPT_S:
             return self._discovery
-        status, found = await self._request("GET", f"{self.issuer.removesuffix('/')}/.well-known/openid-configuration")
+        status, document = await self._request(
+            "GET", f"{self.issuer.removesuffix('/')}/.well-known/openid-configuration"
+        )
         if status != HTTPStatus.OK:
             raise self._unavailable(f"it answers the request for its metadata with status {status}")
-        if (named := found.get("issuer")) != self.issuer:
+        if (named := document.get("issuer")) != self.issuer:
             raise self._unavailable(f"it calls itself {str(named)[:REASON_CHARACTERS_MAX]!r}, not {self.issuer!r}")
-        methods = found.get("token_endpoint_auth_methods_supported")
+        methods = document.get("token_endpoint_auth_methods_supported")
         self._discovery = _Discovery(
-            self._endpoint(found, "authorization_endpoint"),
-            self._endpoint(found, "token_endpoint"),
-            self._endpoint(found, "userinfo_endpoint") if found.get("userinfo_endpoint") else None,
-            sends_issuer=found.get("authorization_response_iss_parameter_supported") is True,
+            self._endpoint(document, "authorization_endpoint"),
+            self._endpoint(document, "token_endpoint"),
+            self._endpoint(document, "userinfo_endpoint") if document.get("userinfo_endpoint") else None,
+            sends_issuer=document.get("authorization_response_iss_parameter_supported") is True,
             wants_secret_in_body=isinstance(methods, list) and "client_secret_basic" not in methods,
             read_at=time.monotonic(),
         )
@@ -272,10 +274,10 @@ class Provider:
         except (aiohttp.ClientError, OSError, ValueError) as error:
             raise self._unavailable("this node cannot reach it", error) from None
         try:
-            found = json.loads(body)
+            document = json.loads(body)
         except (ValueError, RecursionError):
-            found = None
-        return response.status, found if isinstance(found, dict) else {}
+            document = None
+        return response.status, document if isinstance(document, dict) else {}
 
     @contextmanager
     def _limited(self) -> Iterator[None]:

@@ -64,7 +64,7 @@ class Console:
 
 def _files() -> dict[str, bytes]:
     """Return the console's static files, by their path below ``static``."""
-    found: dict[str, bytes] = {}
+    files: dict[str, bytes] = {}
     folders = [("", resources.files("raftmq.server.console") / "static")]
     while folders:
         prefix, folder = folders.pop()
@@ -72,5 +72,5 @@ def _files() -> dict[str, bytes]:
             if entry.is_dir():
                 folders.append((f"{prefix}{entry.name}/", entry))
             elif entry.name.rpartition(".")[2] in TYPES:
-                found[prefix + entry.name] = entry.read_bytes()
-    return found
+                files[prefix + entry.name] = entry.read_bytes()
+    return files

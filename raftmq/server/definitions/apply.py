@@ -90,8 +90,8 @@ async def _create(call: Call, resource: Resource, cluster_version: int) -> Resul
             await call(resource.method, await asyncio.to_thread(resource.request, cluster_version))
         except AlreadyExists:
             # Another node applies the same file, or the node that listed the resources was behind.
-            found = _compare(resource, await _inventory(call, [resource]))
-            return Result(resource, State.UNCHANGED) if found.state is State.MISSING else found
+            result = _compare(resource, await _inventory(call, [resource]))
+            return Result(resource, State.UNCHANGED) if result.state is State.MISSING else result
     except RaftmqError as error:
         return Result(resource, State.FAILED, str(error))
     return Result(resource, State.CREATED)
@@ -117,35 +117,35 @@ async def _inventory(call: Call, resources: Sequence[Resource]) -> Inventory:
     kinds = {resource.identity[0] for resource in resources}
     if any(resource.conflict for resource in resources):
         kinds |= {"user", "acls", "group"}
-    found: Inventory = {}
+    inventory: Inventory = {}
     if kinds & {"vhost", "default queue type"}:
         for vhost in (await call(rpc_methods.LIST_VIRTUAL_HOSTS, admin_pb2.ListVirtualHostsRequest())).virtual_hosts:
-            found["vhost", vhost.name] = {}
+            inventory["vhost", vhost.name] = {}
             if vhost.default_queue_type:
-                found["default queue type", vhost.name] = {"default_queue_type": vhost.default_queue_type}
+                inventory["default queue type", vhost.name] = {"default_queue_type": vhost.default_queue_type}
     if "policy" in kinds:
         for policy in (await call(rpc_methods.LIST_POLICIES, admin_pb2.ListPoliciesRequest())).policies:
-            found["policy", policy.vhost, policy.name, policy.is_operator] = policy_settings(policy)
+            inventory["policy", policy.vhost, policy.name, policy.is_operator] = policy_settings(policy)
     if "user" in kinds:
-        found |= {
+        inventory |= {
             ("user", user.name): {}
             for user in (await call(rpc_methods.LIST_USERS, access_pb2.ListUsersRequest())).users
         }
     if "acls" in kinds:
         for rule in (await call(rpc_methods.LIST_RULES, rules_pb2.ListRulesRequest(include_bindings=True))).rules:
-            found |= {identity: {} for identity in acl_identities(rule_from_proto(rule, "rules"))}
+            inventory |= {identity: {} for identity in acl_identities(rule_from_proto(rule, "rules"))}
     if "topic" in kinds:
         for topic in (await call(rpc_methods.LIST_TOPICS, admin_pb2.ListTopicsRequest())).topics:
             layout = {"partitions": len(topic.partitions), "replicas": topic.replication_factor}
-            found["topic", topic.name] = _settings(TOPIC_SETTINGS, topic) | layout
+            inventory["topic", topic.name] = _settings(TOPIC_SETTINGS, topic) | layout
     if "group" in kinds:
         for group in (await call(rpc_methods.LIST_GROUPS, queue_pb2.ListGroupsRequest())).groups:
-            found["group", group.topic, group.group] = _settings(QUEUE_GROUP_SETTINGS, group.settings)
+            inventory["group", group.topic, group.group] = _settings(QUEUE_GROUP_SETTINGS, group.settings)
     if kinds & {"exchange", "binding"}:
         for exchange in (await call(rpc_methods.LIST_EXCHANGES, exchanges_pb2.ListExchangesRequest())).exchanges:
-            found["exchange", exchange.name] = exchange_settings(exchange.kind, exchange.alternate_exchange)
-            found |= {binding_identity(exchange.name, binding): {} for binding in exchange.bindings}
-    return found
+            inventory["exchange", exchange.name] = exchange_settings(exchange.kind, exchange.alternate_exchange)
+            inventory |= {binding_identity(exchange.name, binding): {} for binding in exchange.bindings}
+    return inventory
 
 
 def _settings(schema: Schema[Any], message: Any) -> dict[str, Value]:

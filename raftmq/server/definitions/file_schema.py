@@ -147,6 +147,8 @@ def read_definitions(file: Path) -> Definitions:
             raise ValueError(f"the file must be a mapping with the keys {', '.join(Definitions.model_fields)}")
         return Definitions.model_validate(document, context={"base": file.resolve().parent})
     except ValidationError as error:
-        raise ConfigError(str(file), [line for one in error.errors() for line in explain(one, Definitions)]) from None
+        raise ConfigError(
+            str(file), [line for details in error.errors() for line in explain(details, Definitions)]
+        ) from None
     except ValueError as error:
         raise ConfigError(str(file), [str(error)]) from None

@@ -110,7 +110,7 @@ def _policy_conflict(plan: Plan, policy: PolicySet, existing: Collection[Identit
     """Return an error message if a new policy would change an existing queue of SQS or gRPC clients."""
     if STORAGE_KEYS.issuperset(decode(policy.definition)):
         return ""
-    for topic in (str(one[1]) for one in existing if one[0] == "group" and one[2] != AMQP):
+    for topic in (str(identity[1]) for identity in existing if identity[0] == "group" and identity[2] != AMQP):
         if plan.vhost.contains(topic) and compiled(policy.pattern).search(local_name(topic)):
             applied = plan.policy_of(local_name(topic), QUORUM)
             if applied is not None and policy.name == (applied.operator_name if policy.is_operator else applied.name):
@@ -127,7 +127,9 @@ def _user_conflict(name: str, planned: Collection[Identity], existing: Collectio
     """
     if ("user", name) in existing:
         return ""
-    allowed = (one for one in existing if one[0] == "acl" and one[2] == "allow" and one not in planned)
+    allowed = (
+        identity for identity in existing if identity[0] == "acl" and identity[2] == "allow" and identity not in planned
+    )
     if any(isinstance(key, tuple) and key[0] == name for _, key, *_ in allowed):
         return "the name already has other permissions in raftmq, which the imported password would gain"
     return ""
@@ -140,7 +142,7 @@ def _access(plan: AccessPlan) -> Iterator[Resource]:
     for name, user in plan.users.items():
         rules = user.rules.values()
         conflict = None
-        planned = [one for rule in rules for one in acl_identities(rule)]
+        planned = [identity for rule in rules for identity in acl_identities(rule)]
         if user.make_verifiers is not None:
             conflict = None if user.is_administrator else partial(_user_conflict, name, frozenset(planned))
             create = partial(_user_request, name, user.make_verifiers)

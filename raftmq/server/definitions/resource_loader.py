@@ -62,9 +62,9 @@ def load_resources(file: Path) -> list[Resource]:
     resources = list[Resource]()
     problems = list[str]()
 
-    def add(path: str, found: Iterable[Resource]) -> None:
+    def add(path: str, loaded: Iterable[Resource]) -> None:
         try:
-            resources.extend(found)
+            resources.extend(loaded)
         except RaftmqError as error:
             problems.append(f"{path}: {error.message}")
         except (ValueError, AmqpError) as error:

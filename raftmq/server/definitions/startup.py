@@ -54,7 +54,10 @@ async def apply_at_start(node_core: NodeCore, counts: CallCounts, resources: Seq
             if not failed:
                 _log.info("definitions applied")
                 return
-            resources, failure = [one.resource for one in failed], f"{failed[0].resource.title}: {failed[0].detail}"
+            resources, failure = (
+                [result.resource for result in failed],
+                f"{failed[0].resource.title}: {failed[0].detail}",
+            )
         if pause_s >= PAUSE_QUIET_S:
             _log.warning("definitions cannot be applied", remaining=len(resources), reason=failure)
         await asyncio.sleep(pause_s)

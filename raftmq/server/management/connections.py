@@ -14,18 +14,22 @@ from raftmq.v1.connections_pb2 import Channel, Connection, Consumer, ListConnect
 
 async def _connections(view: ClusterView) -> list[Connection]:
     request = ListConnectionsRequest(protocol="amqp", limit=ROWS_MAX, sort_by="id", include_channels=True)
-    found: dict[str, Connection] = {}
+    connections: dict[str, Connection] = {}
     while True:
         response = await view.client.call(rpc_methods.LIST_CONNECTIONS, request)
-        found |= {connection.id: connection for connection in response.connections}
+        connections |= {connection.id: connection for connection in response.connections}
         request.skip += ROWS_MAX
         if request.skip >= response.total:
-            return [one for one in found.values() if VirtualHost(one.vhost).prefix in view.vhosts]
+            return [
+                connection for connection in connections.values() if VirtualHost(connection.vhost).prefix in view.vhosts
+            ]
 
 
 async def _channels(view: ClusterView) -> list[tuple[Row, Channel]]:
     """Return each channel together with the row of its connection."""
-    rows = [(_connection_row(view, one), one.channels) async for one in paced(await _connections(view))]
+    rows = [
+        (_connection_row(view, connection), connection.channels) async for connection in paced(await _connections(view))
+    ]
     return [(row, channel) for row, channels in rows for channel in channels]
 
 
@@ -60,13 +64,13 @@ async def channel_rows(view: ClusterView, connection_name: str = "") -> list[Row
 
 
 async def get_channel(view: ClusterView, name: str) -> Row:
-    found = [
+    rows = [
         _channel_row(row, channel)
-        | {"consumer_details": [_consumer_row(row, channel, one) for one in channel.consumers]}
+        | {"consumer_details": [_consumer_row(row, channel, consumer) for consumer in channel.consumers]}
         for row, channel in await _channels(view)
         if _channel_name(row, channel) == name
     ]
-    return only(found, "channel")
+    return only(rows, "channel")
 
 
 def _channel_name(connection: Row, channel: Channel) -> str:
@@ -91,7 +95,7 @@ def _channel_row(connection: Row, channel: Channel) -> Row:
 
 async def consumer_rows(view: ClusterView) -> list[Row]:
     channels = paced(await _channels(view))
-    return [_consumer_row(row, channel, one) async for row, channel in channels for one in channel.consumers]
+    return [_consumer_row(row, channel, consumer) async for row, channel in channels for consumer in channel.consumers]
 
 
 def _consumer_row(connection: Row, channel: Channel, consumer: Consumer) -> Row:

@@ -36,13 +36,13 @@ async def listed(rows: list[Row], query: Mapping[str, str]) -> list[Row] | Row:
         return [with_columns(row, query) async for row in paced(rows)]
     page = _number(query, "page", 1, 2**31)
     size = _number(query, "page_size", PAGE_SIZE, PAGE_SIZE_MAX)
-    found = await _filtered(rows, query.get("name", ""), is_regex=query.get("use_regex") == "true")
-    page_count = -(-len(found) // size)
+    matches = await _filtered(rows, query.get("name", ""), is_regex=query.get("use_regex") == "true")
+    page_count = -(-len(matches) // size)
     if page > max(1, page_count):
         raise ApiError(400, error="page_out_of_range", reason=f"page must be at most {max(1, page_count)}")
-    items = [with_columns(row, query) for row in found[(page - 1) * size : page * size]]
+    items = [with_columns(row, query) for row in matches[(page - 1) * size : page * size]]
     return {
-        "filtered_count": len(found),
+        "filtered_count": len(matches),
         "item_count": len(items),
         "items": items,
         "page": page,

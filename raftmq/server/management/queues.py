@@ -33,10 +33,10 @@ async def list_queues(view: ClusterView) -> list[Row] | Row:
     """List the queues. A paginated request with a name filter fails if a queue's message counts are unavailable,
     because an autoscaler would otherwise compute too low a total.
     """
-    found = await listed(await queue_rows(view), view.query)
-    if isinstance(found, dict) and view.query.get("name"):
-        _require_counts(found["items"])
-    return found
+    listing = await listed(await queue_rows(view), view.query)
+    if isinstance(listing, dict) and view.query.get("name"):
+        _require_counts(listing["items"])
+    return listing
 
 
 async def get_queue(view: ClusterView, name: str) -> Row:

@@ -200,7 +200,7 @@ class ManagementApi:
             raise ApiError(405, error="method_not_allowed", reason="the method must be GET: this API is read-only")
         self._check_host(request)
         view = await self._view(request)
-        segments = [unquote(one) for one in request.rel_url.raw_path.strip("/").split("/")[1:] if one]
+        segments = [unquote(segment) for segment in request.rel_url.raw_path.strip("/").split("/")[1:] if segment]
         for path, handler in ROUTES.items():
             words = path.split("/")
             pairs = list(zip(words, segments, strict=False))
@@ -234,7 +234,7 @@ class ManagementApi:
             raise NotReady("this node is still starting: try again in a moment")
         client = ClientContext(core.dispatcher, parts.counts, request.remote or "", await caller_of(request, parts))
         usable = await client.call(rpc_methods.LIST_VIRTUAL_HOSTS, admin_pb2.ListVirtualHostsRequest())
-        vhosts = {one.prefix: VirtualHost(one.name) for one in usable.virtual_hosts}
+        vhosts = {vhost.prefix: VirtualHost(vhost.name) for vhost in usable.virtual_hosts}
         return ClusterView(parts, core, client, core.controller.image, vhosts, request.query)
 
 

@@ -41,7 +41,7 @@ async def overview(view: ClusterView) -> Row:
         "queue_totals": _totals(queues),
         "object_totals": totals,
         "message_stats": {
-            name: {"rate": sum((one[name]["rate"] for one in rates), 0.0)}
+            name: {"rate": sum((stats[name]["rate"] for stats in rates), 0.0)}
             for name in ("publish_details", "deliver_get_details", "ack_details")
         },
     }
@@ -68,8 +68,8 @@ async def vhost_rows(view: ClusterView) -> list[Row]:
         queues[queue["vhost"]].append(queue)
     metadata = {vhost.name: vhost_metadata(view, vhost) for vhost in view.vhosts.values()}
     return [
-        {"name": name, **metadata[name], "metadata": metadata[name], "tracing": False, **_totals(found)}
-        for name, found in queues.items()
+        {"name": name, **metadata[name], "metadata": metadata[name], "tracing": False, **_totals(rows)}
+        for name, rows in queues.items()
     ]
 
 

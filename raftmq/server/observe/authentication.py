@@ -35,8 +35,8 @@ def accepts_passwords(request: web.Request) -> bool:
 def shows_own_certificate(request: web.Request, observed: NodeParts) -> bool:
     """Return whether the client presents this node's own certificate, as 'raftmq up' does for its health checks."""
     certificate = (request.transport and request.transport.get_extra_info("peercert")) or {}
-    own = node_name(observed.config.host_id, observed.config.cluster.cluster)
-    return ("DNS", own) in certificate.get("subjectAltName", ())
+    own_name = node_name(observed.config.host_id, observed.config.cluster.cluster)
+    return ("DNS", own_name) in certificate.get("subjectAltName", ())
 
 
 async def caller_of(request: web.Request, observed: NodeParts) -> Caller:

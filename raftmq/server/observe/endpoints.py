@@ -166,8 +166,8 @@ def _size(directory: Path) -> int:
     The directories of additional processes are left out, because each process reports its own.
     """
     total = 0
-    own = [path for path in directory.glob("*") if not node_of_directory(path.name)]
-    for path in chain(own, *(path.rglob("*") for path in own)):
+    paths = [path for path in directory.glob("*") if not node_of_directory(path.name)]
+    for path in chain(paths, *(path.rglob("*") for path in paths)):
         try:
             total += path.lstat().st_size
         except FileNotFoundError:

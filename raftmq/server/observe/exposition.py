@@ -30,8 +30,8 @@ def render(readings: Readings) -> bytes:
         lines.append(f"# HELP {metric.name} {help_text}\n# TYPE {metric.name} {metric.kind.value}\n")
         labels, values = zip(*series, strict=True)
         if metric.kind is Kind.HISTOGRAM:
-            for own, spread in zip(labels, values, strict=True):
-                lines += _histogram(metric.name, metric.labels, [*map(escape, own)], spread)
+            for label_values, spread in zip(labels, values, strict=True):
+                lines += _histogram(metric.name, metric.labels, [*map(escape, label_values)], spread)
         else:  # by column, so that no Python code runs for each series
             columns = [map(escape, column) for column in zip(*labels, strict=True)]
             lines += map(_line_format(metric.name, metric.labels), map(number, values), *columns)

@@ -21,7 +21,9 @@ class HostNames:
         config = parts.config
         self._names = {"localhost", socket.gethostname().lower(), config.client_address.host.lower()}
         self._names |= {node.host.lower() for node in config.cluster.nodes}
-        self._names |= {(one.advertised_host or "localhost").lower() for one in config.entry.named_listeners.values()}
+        self._names |= {
+            (listener.advertised_host or "localhost").lower() for listener in config.entry.named_listeners.values()
+        }
 
     def is_own(self, host: str) -> bool:
         """Return whether the Host header `host` has an IP address, localhost, or a name from the configuration."""

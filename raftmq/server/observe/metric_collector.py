@@ -270,8 +270,16 @@ def _place(group: GroupId, image: MetadataImage) -> tuple[str, int, int] | None:
     """
     if group == CONTROLLER_GROUP:
         return CONTROLLER_TOPIC, 0, 0
-    found = image.partition(group)
-    return None if found is None else (found[0].name, found[1].partition, found[0].settings.min_in_sync_replicas)
+    topic_and_partition = image.partition(group)
+    return (
+        None
+        if topic_and_partition is None
+        else (
+            topic_and_partition[0].name,
+            topic_and_partition[1].partition,
+            topic_and_partition[0].settings.min_in_sync_replicas,
+        )
+    )
 
 
 def _partition(readings: Readings, replica: Replica, leadership: Leadership, topic: str, partition: int) -> None:

@@ -26,6 +26,10 @@ def collect(readings: Readings, node_core: NodeCore) -> None:
             readings.put(metrics.MIRROR_REPORT_AGE, max(ages_s), topic.name)
         for mirror in mirrors:
             if comparison := mirror.comparison or mirror.inherited_comparison:
-                differences |= {(one.kind, one.topic, one.text) for one in comparison.findings if not one.is_limit}
+                differences |= {
+                    (finding.kind, finding.topic, finding.text)
+                    for finding in comparison.findings
+                    if not finding.is_limit
+                }
     for kind, count in sorted(Counter(kind for kind, _, _ in differences).items()):
         readings.put(metrics.MIRROR_DIFFERENCES, count, kind)

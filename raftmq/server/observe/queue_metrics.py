@@ -67,12 +67,12 @@ def collect(readings: Readings, node_core: NodeCore, outcomes: Outcomes) -> None
         held += machine.queues.held.bytes if is_led else 0
         counted = {}
         for queue_id, group in machine.queues.groups.items():
-            known = image.queue_groups.get(queue_id)
-            if known is None:
+            group_record = image.queue_groups.get(queue_id)
+            if group_record is None:
                 continue
-            labels = (topic, known.name)
+            labels = (topic, group_record.name)
             counted[queue_id] = labels, group.counters
-            violations[labels] = violations.get(labels, 0) + _is_violated(replica, group, known.name)
+            violations[labels] = violations.get(labels, 0) + _is_violated(replica, group, group_record.name)
             if is_led:
                 hidden, _ = replica.extents.hidden.between(group.frontier, machine.next_offset)
                 log_tick = log_tick_now(replica, machine, node_core.queues.clock) if group.breaker_until else 0

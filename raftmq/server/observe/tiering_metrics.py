@@ -18,15 +18,17 @@ def collect(readings: Readings, node_core: NodeCore) -> None:
         return
     for topic in node_core.controller.image.topics.values():
         is_tiered = topic.settings.tiered or topic.was_tiered
-        if is_tiered and (replicas := [led[one.group] for one in topic.partitions if one.group in led]):
+        if is_tiered and (
+            replicas := [led[partition.group] for partition in topic.partitions if partition.group in led]
+        ):
             readings.put(metrics.TIER_LOCAL, sum(replica.stored_bytes for replica in replicas), topic.name)
             readings.put(metrics.TIER_REMOTE, sum(replica.remote_bytes for replica in replicas), topic.name)
             readings.put(metrics.TIER_LOST, 0, topic.name, "", "")  # The metric exists before the first loss.
-        for one in topic.partitions if is_tiered else ():
-            if one.group in led and (
-                lost := tiering.bucket.lost_offsets(one.group, led[one.group].machine.log_start_offset)
+        for partition in topic.partitions if is_tiered else ():
+            if partition.group in led and (
+                lost := tiering.bucket.lost_offsets(partition.group, led[partition.group].machine.log_start_offset)
             ):
-                readings.put(metrics.TIER_LOST, sum(map(len, lost)), topic.name, str(one.partition), _shown(lost))
+                readings.put(metrics.TIER_LOST, sum(map(len, lost)), topic.name, str(partition.partition), _shown(lost))
     readings.put(metrics.TIER_UPLOADED, tiering.uploader.uploaded_bytes)
     readings.put(metrics.TIER_READ, tiering.bucket.read_bytes)
     readings.put(metrics.TIER_DELETED, tiering.sweeper.deleted)
@@ -39,5 +41,5 @@ def collect(readings: Readings, node_core: NodeCore) -> None:
 
 
 def _shown(ranges: Sequence[range]) -> str:
-    shown = ",".join(f"{one[0]}-{one[-1]}" for one in ranges[:RANGES_SHOWN])
+    shown = ",".join(f"{offsets[0]}-{offsets[-1]}" for offsets in ranges[:RANGES_SHOWN])
     return shown if len(ranges) <= RANGES_SHOWN else f"{shown},..."

@@ -93,23 +93,27 @@ class _AccessPlanner:
         self._vhosts[None] = default_destination(vhosts)
         self._plan = AccessPlan()
         self._known_names = defaultdict[str | None, set[str]](lambda: {DEFAULT_EXCHANGE, *BUILT_IN})
-        for thing in (*definitions.queues, *definitions.exchanges):
-            self._known_names[thing.vhost].update([thing.name] if thing.name else ())
-        self._cannot_purge = {one.user for one in definitions.permissions if not _may_alter_group(one)}
+        for resource in (*definitions.queues, *definitions.exchanges):
+            self._known_names[resource.vhost].update([resource.name] if resource.name else ())
+        self._cannot_purge = {
+            permission.user for permission in definitions.permissions if not _may_alter_group(permission)
+        }
 
     def plan(self, all_users: bool) -> AccessPlan:
-        permissions = [one for one in self._definitions.permissions if one.vhost in self._vhosts]
+        permissions = [permission for permission in self._definitions.permissions if permission.vhost in self._vhosts]
         # A user with permissions but no entry is authenticated in some other way, such as by a certificate.
-        users = {one.user: User(name=one.user) for one in permissions}
+        users = {permission.user: User(name=permission.user) for permission in permissions}
         users |= {user.name: user for user in self._definitions.users if all_users or user.name in users}
         for user in users.values():
             self._user(user)
         # As in RabbitMQ, the last entry for a user and a virtual host replaces earlier ones.
-        for permission in {(one.user, one.vhost): one for one in permissions}.values():
+        for permission in {(permission.user, permission.vhost): permission for permission in permissions}.values():
             self._plan.left_out.add_unused_keys(permission, f"a permission of {permission.user}")
             if permission.user in self._plan.users:
                 self._permission(permission)
-        for restriction in (one for one in self._definitions.topic_permissions if one.vhost in self._vhosts):
+        for restriction in (
+            permission for permission in self._definitions.topic_permissions if permission.vhost in self._vhosts
+        ):
             self._plan.left_out.add_unused_keys(restriction, f"a topic permission of {restriction.user}")
             if restriction.user in self._plan.users:
                 self._topic_permission(restriction)
@@ -138,8 +142,8 @@ class _AccessPlanner:
 
     def _add(self, user: str, resource: Resource, name: str, allow: int = 0, deny: int = 0) -> None:
         rules = self._plan.users[user].rules
-        known = rules.get((resource, name), Rule(user, resource, name))
-        rules[resource, name] = Rule(user, resource, name, known.allow | allow, known.deny | deny)
+        existing_rule = rules.get((resource, name), Rule(user, resource, name))
+        rules[resource, name] = Rule(user, resource, name, existing_rule.allow | allow, existing_rule.deny | deny)
 
     def _permission(self, permission: Permission) -> None:
         user = permission.user
@@ -148,7 +152,7 @@ class _AccessPlanner:
         denied = {}
         for verb in _GRANTS:
             names[verb], denied[verb] = self._rule_names(permission, verb)
-        if all(found == [vhost.wildcard] for found in names.values()):
+        if all(resource_names == [vhost.wildcard] for resource_names in names.values()):
             for resource, operations in _FULL_ACCESS.items():
                 self._add(user, resource, vhost.wildcard, operations)
         else:
@@ -177,11 +181,13 @@ class _AccessPlanner:
         """
         pattern = getattr(permission, verb)
         vhost = self._vhosts[permission.vhost]
-        found = expand(pattern)
-        if found.is_everything:
+        expansion = expand(pattern)
+        if expansion.is_everything:
             return [vhost.wildcard], []
-        matched = {*found.names, *filter(matcher(pattern), self._known_names[permission.vhost])}
-        shortest = {one for one in found.prefixes if not one.startswith(tuple(found.prefixes - {one}))}
+        matched = {*expansion.names, *filter(matcher(pattern), self._known_names[permission.vhost])}
+        shortest = {
+            prefix for prefix in expansion.prefixes if not prefix.startswith(tuple(expansion.prefixes - {prefix}))
+        }
         needed = [vhost.broker_name(name) for name in (*matched, *shortest)]
         prefixes: dict[str, str] = {}
         denied = []
@@ -194,7 +200,7 @@ class _AccessPlanner:
                 denied.append(f"{escaped}x*")
             prefixes[prefix] = f"{escaped}*"
         where = f"{verb} {pattern!r} of {permission.user} in {permission.vhost or '/'}"
-        if not found.is_complete or len(prefixes) < len(shortest):
+        if not expansion.is_complete or len(prefixes) < len(shortest):
             self._plan.changed.add("permissions", NARROWED, where)
         if denied:
             self._plan.changed.add("permissions", ESCAPES_DENIED, where)

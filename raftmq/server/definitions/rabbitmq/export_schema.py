@@ -45,8 +45,10 @@ class Exported(BaseModel):
         they are never shown.
         """
         for key, value in (self.model_extra or {}).items():
-            nested = {f"{key}.{name}": one for name, one in value.items()} if isinstance(value, dict) else {key: value}
-            yield from (name for name, one in nested.items() if one not in (None, "", VOID, [], {}))
+            nested = (
+                {f"{key}.{name}": item for name, item in value.items()} if isinstance(value, dict) else {key: value}
+            )
+            yield from (name for name, item in nested.items() if item not in (None, "", VOID, [], {}))
         for name in type(self).model_fields:
             if isinstance(part := getattr(self, name), Exported):
                 yield from (f"{name}.{key}" for key in part.unused_keys())
@@ -121,8 +123,8 @@ class VhostSettings(Exported):
     def queue_type(self) -> str:
         """The default queue type, or "" if the file has none."""
         given = (self.default_queue_type, self.metadata.default_queue_type)
-        found = next((str(one) for one in given if one not in (None, "", VOID)), "")
-        return _QUEUE_TYPES.get(found, found)
+        type_name = next((str(value) for value in given if value not in (None, "", VOID)), "")
+        return _QUEUE_TYPES.get(type_name, type_name)
 
 
 class ExportedVhost(VhostSettings):
@@ -181,13 +183,13 @@ class Definitions(VhostSettings):
             return document
         policies = [*policies]
         others = []
-        for one in parameters:
-            if isinstance(one, dict) and one.get("component") == "operator_policy":
-                named = {key: value for key, value in one.items() if key not in ("component", "value")}
-                value = _as_table(one.get("value"))
+        for parameter in parameters:
+            if isinstance(parameter, dict) and parameter.get("component") == "operator_policy":
+                named = {key: value for key, value in parameter.items() if key not in ("component", "value")}
+                value = _as_table(parameter.get("value"))
                 policies.append(named | value if isinstance(value, dict) else named)
             else:
-                others.append(one)
+                others.append(parameter)
         return document | {"parameters": others, "operator_policies": policies}
 
     @property
@@ -197,13 +199,13 @@ class Definitions(VhostSettings):
             *self.queues, *self.exchanges, *self.bindings, *self.policies, *self.operator_policies, *self.parameters,
             *self.permissions, *self.topic_permissions,
         )  # fmt: skip
-        owners = (thing.vhost for thing in things)
+        owners = (resource.vhost for resource in things)
         return sorted({*(vhost.name for vhost in self.vhosts), *(name for name in owners if name is not None)})
 
     @property
     def used_vhosts(self) -> list[str]:
         """The virtual hosts that have queues or exchanges."""
-        return sorted({thing.vhost for thing in (*self.queues, *self.exchanges) if thing.vhost is not None})
+        return sorted({resource.vhost for resource in (*self.queues, *self.exchanges) if resource.vhost is not None})
 
 
 def validated(document: dict[str, Any]) -> Definitions:

@@ -74,8 +74,8 @@ class Remarks(dict[tuple[str, str], dict[str, None]]):
         if names:
             self.setdefault((what, why), {}).update(dict.fromkeys(names))
 
-    def add_unused_keys(self, thing: Exported, title: str) -> None:
-        self.add("keys", NO_EQUAL, *(f"{key} of {title}" for key in thing.unused_keys()))
+    def add_unused_keys(self, item: Exported, title: str) -> None:
+        self.add("keys", NO_EQUAL, *(f"{key} of {title}" for key in item.unused_keys()))
 
 
 @frozen
@@ -96,9 +96,9 @@ class Queue:
     @property
     def by_policy(self) -> dict[str, Any]:
         """The raftmq queue settings that RabbitMQ policies override."""
-        own = asdict(group_settings(self.declared, self.vhost))
+        own_settings = asdict(group_settings(self.declared, self.vhost))
         governed = asdict(group_settings(self.governed, self.vhost))
-        return {name: value for name, value in governed.items() if value != own[name]}
+        return {name: value for name, value in governed.items() if value != own_settings[name]}
 
 
 @frozen
@@ -155,15 +155,15 @@ def plans_of(definitions: Definitions, vhosts: Mapping[str, VirtualHost]) -> lis
     """Plan the import of several virtual hosts. `vhosts` maps their names in the file to those of the cluster."""
     parts = defaultdict[str | None, list[tuple[str, VhostObject]]](list)
     for kind in _OF_VHOST:
-        for thing in getattr(definitions, kind):
-            parts[thing.vhost].append((kind, thing))
+        for item in getattr(definitions, kind):
+            parts[item.vhost].append((kind, item))
     plans = []
     default = default_destination(vhosts)
     exported = {vhost.name: [vhost] for vhost in definitions.vhosts}
     top_level: dict[str, Any] = {key: getattr(definitions, key) for key in VhostSettings.model_fields}
     for name, into in vhosts.items():
-        own = [*parts[name], *(parts[None] if into == default else ())]
-        lists: dict[str, Any] = {kind: [thing for its_kind, thing in own if its_kind == kind] for kind in _OF_VHOST}
+        things = [*parts[name], *(parts[None] if into == default else ())]
+        lists: dict[str, Any] = {kind: [item for its_kind, item in things if its_kind == kind] for kind in _OF_VHOST}
         lists |= {"vhosts": exported.get(name, []), **(top_level if into == default else {})}
         plans.append(plan_of(Definitions.model_construct(**lists), name, into))
     return plans
@@ -173,8 +173,8 @@ def left_out_of_file(definitions: Definitions) -> Remarks:
     """Return what is skipped of the parts of the file that belong to no virtual host and no user."""
     left_out = Remarks()
     left_out.add("keys", NO_EQUAL, *(key for key in definitions.unused_keys() if key not in _ABOUT_THE_FILE))
-    own = (one.name for one in definitions.global_parameters if one.name != "internal_cluster_id")
-    left_out.add("global parameters", NO_EQUAL, *own)
+    names = (parameter.name for parameter in definitions.global_parameters if parameter.name != "internal_cluster_id")
+    left_out.add("global parameters", NO_EQUAL, *names)
     return left_out
 
 
@@ -200,14 +200,16 @@ class _Planner:
         """The names of the policies that dead-letter to the default exchange without a routing key."""
 
     def _here(self, things: Iterable[P]) -> list[P]:
-        return [thing for thing in things if thing.vhost in (None, self._vhost)]
+        return [item for item in things if item.vhost in (None, self._vhost)]
 
     def plan(self) -> Plan:
         definitions = self._definitions
         self._settings()
         for is_operator, policies in ((False, definitions.policies), (True, definitions.operator_policies)):
-            found = converted(self._here(policies), self._plan.vhost, self._leave_out, is_operator=is_operator)
-            self._plan.policies += found
+            converted_policies = converted(
+                self._here(policies), self._plan.vhost, self._leave_out, is_operator=is_operator
+            )
+            self._plan.policies += converted_policies
         for policy in self._here(definitions.policies):
             if dead_letters_anywhere(policy.definition):
                 self._dead_letter_anywhere.add(policy.name)
@@ -229,7 +231,7 @@ class _Planner:
         named = [vhost for vhost in self._definitions.vhosts if vhost.name == self._vhost]
         for vhost in named:
             self._plan.left_out.add_unused_keys(vhost, f"virtual host {vhost.name}")
-        self._queue_type = next((one.queue_type for one in (*named, self._definitions) if one.queue_type), "")
+        self._queue_type = next((holder.queue_type for holder in (*named, self._definitions) if holder.queue_type), "")
         if self._queue_type in QUEUE_TYPES:
             self._plan.default_queue_type = self._queue_type
         elif self._queue_type:
@@ -239,8 +241,8 @@ class _Planner:
         definitions = self._definitions
         report = self._plan.left_out.add_unused_keys
         for kind, things in (("queue", definitions.queues), ("exchange", definitions.exchanges)):
-            for thing in self._here(things):
-                report(thing, f"{kind} {thing.name}")
+            for item in self._here(things):
+                report(item, f"{kind} {item.name}")
         for policy in self._here([*definitions.policies, *definitions.operator_policies]):
             report(policy, f"policy {policy.name}")
         for bound in self._here(definitions.bindings):
@@ -257,13 +259,13 @@ class _Planner:
             )
             leave_out(f"{parameter.component} parameters", why, parameter.name)
 
-    def _is_new(self, thing: QueueOrExchange, what: str, known: Mapping[str, object]) -> bool:
-        if not 0 < len(thing.name.encode()) <= SHORT_BYTES_MAX:
-            self._leave_out(what, f"a name must be 1 to {SHORT_BYTES_MAX} bytes long", thing.name)
-        elif thing.name.startswith("amq."):
-            self._leave_out(what, "names that begin with amq. are reserved", thing.name)
-        elif self._key(thing.name) in known:
-            self._leave_out(what, "another entry in the file maps to the same name in raftmq", thing.name)
+    def _is_new(self, resource: QueueOrExchange, what: str, existing: Mapping[str, object]) -> bool:
+        if not 0 < len(resource.name.encode()) <= SHORT_BYTES_MAX:
+            self._leave_out(what, f"a name must be 1 to {SHORT_BYTES_MAX} bytes long", resource.name)
+        elif resource.name.startswith("amq."):
+            self._leave_out(what, "names that begin with amq. are reserved", resource.name)
+        elif self._key(resource.name) in existing:
+            self._leave_out(what, "another entry in the file maps to the same name in raftmq", resource.name)
         else:
             return True
         return False
@@ -282,16 +284,19 @@ class _Planner:
             if kind != "classic" or queue.arguments.get("x-queue-type") == kind:
                 arguments["x-queue-type"] = kind
             declared = self._declared(queue.name, self._supported(arguments, queue.name))
-            own = governed = declared.arguments
+            own_arguments = governed = declared.arguments
             if (policy := self._plan.policy_of(queue.name, kind)) is not None:
                 definition = decode(policy.definition)
                 if policy.name in self._dead_letter_anywhere and DEAD_LETTER_EXCHANGE not in definition:
-                    own = {_DEAD_EXCHANGE: "", **own}
-                governed = effective_arguments(own, definition)
+                    own_arguments = {_DEAD_EXCHANGE: "", **own_arguments}
+                governed = effective_arguments(own_arguments, definition)
                 if _DEAD_EXCHANGE not in governed:
                     governed.pop(_DEAD_KEY, None)
             planned = Queue(
-                declared, replace(declared, arguments=governed), replace(declared, arguments=own), self._plan.vhost
+                declared,
+                replace(declared, arguments=governed),
+                replace(declared, arguments=own_arguments),
+                self._plan.vhost,
             )
             self._plan.queues[self._key(queue.name)] = planned
 
@@ -303,7 +308,7 @@ class _Planner:
 
     def _supported(self, arguments: Mapping[str, Any], queue: str) -> dict[str, Any]:
         """Return the queue arguments that the AMQP listener supports, and list the others in the import report."""
-        found = {}
+        supported = {}
         beside = {"x-queue-type": "stream"} if arguments.get("x-queue-type") == "stream" else {_DEAD_EXCHANGE: ""}
         for name, value in arguments.items():
             value = int(value) if isinstance(value, float) and value.is_integer() else value  # as some tools write them
@@ -314,10 +319,10 @@ class _Planner:
                 self._leave_out("arguments", UNKNOWN, shown)
                 continue
             if name in taken.arguments:
-                found[name] = value
+                supported[name] = value
             else:
                 self._leave_out("arguments", NOT_NEEDED if name in WITHOUT_EFFECT else NO_EQUAL, shown)
-        return found
+        return supported
 
     # -- exchanges ---------------------------------------------------------------------------------------------------
 

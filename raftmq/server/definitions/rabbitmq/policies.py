@@ -21,7 +21,7 @@ def converted(
     The highest priority comes first for the same reason: while they are stored in this order, no queue is briefly
     subject to the wrong limits. `leave_out` is called with the kind, the reason and the name of whatever is skipped.
     """
-    found: dict[str, PolicySet] = {}
+    by_name: dict[str, PolicySet] = {}
     for policy in policies:
         definition = {}
         for key, given in policy.definition.items():
@@ -39,7 +39,7 @@ def converted(
                 leave_out("keys of policies", why, f"{DEAD_LETTER_EXCHANGE}={exchange!r} of {policy.name}")
         stored = PolicySet(vhost.name, policy.name, policy.pattern, "{}", policy.apply_to, policy.priority, is_operator)
         try:
-            found[policy.name] = replace(validated(stored), definition=encode(definition))
+            by_name[policy.name] = replace(validated(stored), definition=encode(definition))
         except InvalidArgument as error:
             leave_out("policies", f"{error}; policies with a lower priority apply instead", policy.name)
-    return sorted(found.values(), key=lambda policy: (-policy.priority, policy.name))
+    return sorted(by_name.values(), key=lambda policy: (-policy.priority, policy.name))

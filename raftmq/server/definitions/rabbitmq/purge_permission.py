@@ -45,8 +45,8 @@ def limit_purging(plan: AccessPlan, present: Iterable[Rule]) -> None:
 def _extends(user: str, existing: list[Rule], added: Iterable[Rule]) -> bool:
     merged = {rule.key: rule for rule in existing}
     for rule in added:
-        known = merged.get(rule.key, rule)
-        merged[rule.key] = replace(rule, allow=rule.allow | known.allow, deny=rule.deny | known.deny)
+        existing_rule = merged.get(rule.key, rule)
+        merged[rule.key] = replace(rule, allow=rule.allow | existing_rule.allow, deny=rule.deny | existing_rule.deny)
     before = with_rules({}, existing)
     after = with_rules({}, [*merged.values()])
     # Permissions differ only where a rule begins to match, so the names in the rules stand for all queues.
