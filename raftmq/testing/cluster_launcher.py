@@ -83,16 +83,16 @@ def free_ports(count: int, within: range = PORTS) -> list[int]:
     The ports are chosen at random, without those that this process chose recently, so that clusters which start at the
     same time rarely choose the same ports.
     """
-    found: list[int] = []
+    ports: list[int] = []
     for port in random.SystemRandom().sample(within, len(within)):
-        if len(found) == count:
+        if len(ports) == count:
             break
         if port not in _given and _is_free(port):
-            found.append(port)
-    if len(found) < count:
+            ports.append(port)
+    if len(ports) < count:
         raise OSError(f"cannot find {count} free ports from {within.start} to {within.stop - 1}")
-    _given.extend(found)
-    return found
+    _given.extend(ports)
+    return ports
 
 
 def _is_free(port: int) -> bool:

@@ -68,8 +68,10 @@ def throughput(samples: Sequence[Sample], began: float) -> list[Point]:
 
 def latency_over_time(samples: Sequence[Sample], began: float) -> tuple[list[Point], list[Point]]:
     """Return the p50 and the p99 latency of each full second with samples, in milliseconds."""
-    found = [(float(second), latencies(group)) for second, group in _full_seconds(samples, began) if group]
-    return [(at, each.p50 * 1000) for at, each in found], [(at, each.p99 * 1000) for at, each in found]
+    per_second = [(float(second), latencies(group)) for second, group in _full_seconds(samples, began) if group]
+    return [(at, summary.p50 * 1000) for at, summary in per_second], [
+        (at, summary.p99 * 1000) for at, summary in per_second
+    ]
 
 
 def longest_pause(samples: Sequence[Sample], since: float, until: float) -> float:
@@ -87,7 +89,7 @@ def longest_pauses(samples: Sequence[Sample], since: float, until: float) -> dic
     by_partition: dict[int, list[Sample]] = {}
     for sample in samples:
         by_partition.setdefault(sample.partition, []).append(sample)
-    return {partition: longest_pause(own, since, until) for partition, own in sorted(by_partition.items())}
+    return {partition: longest_pause(times, since, until) for partition, times in sorted(by_partition.items())}
 
 
 def slope(points: Sequence[Point]) -> float:

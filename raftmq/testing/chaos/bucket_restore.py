@@ -76,14 +76,14 @@ class History:
         """Return a sentence for each property that does not hold."""
         restored = self.transactions
         values = set(self.restored)
-        found = {
+        counts = {
             "transactions are partial": sum(size < RECORDS_PER_TRANSACTION for size in restored.values()),
             "aborted transactions were restored": len(self.aborted & restored.keys()),
             "records were restored twice": len(self.restored) - len(values),
             "restored messages never reached the queue group": len(values - self.received - self.received_after),
         }
         too_much = [f"more than two intervals of {INTERVAL_S} s were lost"] * (self.lost_s > 2 * INTERVAL_S)
-        return [f"{number} {what}" for what, number in found.items() if number] + too_much
+        return [f"{number} {what}" for what, number in counts.items() if number] + too_much
 
     def summary(self) -> str:
         return (

@@ -49,7 +49,7 @@ def kind_of(experiment: Experiment) -> str:
 
 def by_kind(experiments: Iterable[Experiment]) -> dict[str, list[Experiment]]:
     """Group experiments in the order of `KINDS`, and leave out the kinds that have none."""
-    found: dict[str, list[Experiment]] = {kind: [] for kind in KINDS}
+    experiments_by_kind: dict[str, list[Experiment]] = {kind: [] for kind in KINDS}
     for experiment in experiments:
-        found[kind_of(experiment)].append(experiment)
-    return {kind: members for kind, members in found.items() if members}
+        experiments_by_kind[kind_of(experiment)].append(experiment)
+    return {kind: members for kind, members in experiments_by_kind.items() if members}

@@ -27,10 +27,10 @@ async def _logs(client: Client, topic: str, decode: Callable[[bytes | None], int
         topic, start="earliest", until="high_watermark", on_trimmed="earliest", unavailable_timeout_ms=READ_TIMEOUT_MS
     ) as reader:
         async for record in reader:
-            own = runs.setdefault(record.partition, [])
-            if not own or own[-1][0] + len(own[-1][1]) != record.offset:
-                own.append((record.offset, []))
-            own[-1][1].append(decode(record.value))
+            partition_runs = runs.setdefault(record.partition, [])
+            if not partition_runs or partition_runs[-1][0] + len(partition_runs[-1][1]) != record.offset:
+                partition_runs.append((record.offset, []))
+            partition_runs[-1][1].append(decode(record.value))
     # The bounds are requested last, because retention may have moved them during the read.
     return {
         f"{topic}/{bounds.partition}": {

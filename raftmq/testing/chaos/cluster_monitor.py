@@ -73,8 +73,8 @@ class Observer:
         return newest
 
     def leader(self, topic: str, partition: int) -> NodeId | None:
-        found = self.leaders().get(f"{topic}/{partition}")
-        return found[1] if found else None
+        leadership = self.leaders().get(f"{topic}/{partition}")
+        return leadership[1] if leadership else None
 
     def holds(self, node: NodeId, pid: int, partition: str) -> bool:
         """Return whether a node process listed a replica of the partition in its latest response."""
@@ -178,11 +178,11 @@ async def watch_machine(processes: Processes, recorder: Recorder) -> None:
 
 def _waited_ns(processes: Processes) -> dict[int, int]:
     """Return the total time that each node's main thread has waited for a CPU, by process id."""
-    found: dict[int, int] = {}
+    waited_ns: dict[int, int] = {}
     for pid in filter(None, map(processes.pid, processes.nodes)):
         with suppress(OSError):  # it has ended
-            found[pid] = int(Path(f"/proc/{pid}/schedstat").read_text().split()[1])
-    return found
+            waited_ns[pid] = int(Path(f"/proc/{pid}/schedstat").read_text().split()[1])
+    return waited_ns
 
 
 def write_resources(processes: Processes, recorder: Recorder) -> None:
@@ -224,16 +224,16 @@ async def _tasks(http_port: int) -> int | None:
 
 def _number(name: str, text: bytes) -> int | None:
     """Return the number that follows `name` at the start of a line."""
-    found = re.search(rf"^{name} (\d+)".encode(), text, re.MULTILINE)
-    return int(found[1]) if found else None
+    match = re.search(rf"^{name} (\d+)".encode(), text, re.MULTILINE)
+    return int(match[1]) if match else None
 
 
 def _resources(pid: int | None) -> dict[str, object]:
     """Return the threads, open files and resident memory of a process. Raises OSError if it is gone."""
-    here = Path(f"/proc/{pid}")
-    threads = len(list((here / "task").iterdir()))
-    memory = int((here / "statm").read_text().split()[1]) * _PAGE
-    kinds = _open_files(here)
+    proc_directory = Path(f"/proc/{pid}")
+    threads = len(list((proc_directory / "task").iterdir()))
+    memory = int((proc_directory / "statm").read_text().split()[1]) * _PAGE
+    kinds = _open_files(proc_directory)
     return {"threads": threads, "files": kinds.total(), "kinds": kinds, "memory": memory}
 
 

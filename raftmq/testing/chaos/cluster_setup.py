@@ -103,8 +103,8 @@ async def _ready(processes: Processes) -> None:
         ended = [node for node in processes.nodes if processes.pid(node) is None]
         if ended and not ready.done():
             ready.cancel()
-            said = processes.log_file(ended[0]).read_text(errors="replace").rstrip().rpartition("\n")[2]
-            raise OSError(f"node {ended[0]} exited during startup: {said[:300]}")
+            last_line = processes.log_file(ended[0]).read_text(errors="replace").rstrip().rpartition("\n")[2]
+            raise OSError(f"node {ended[0]} exited during startup: {last_line[:300]}")
     ready.result()
 
 
@@ -174,21 +174,21 @@ def _attach(
     """Configure the nodes to use the LD_PRELOAD library and the wrappers that the experiment needs."""
     shims: dict[NodeId, Shim] = {}
     layers: dict[NodeId, Frames] = {}
-    here = directory.resolve()
+    root = directory.resolve()
     kinds = [faults.kind(plan, means) for plan in experiment.faults]
     if any(issubclass(kind, Shimmed) for kind in kinds):
-        library = shim.build(here)
+        library = shim.build(root)
         keeps = any(kind.keeps_synced for kind in kinds)
-        shims = {node: Shim(library, here / f"{node}.cells", keeps_synced=keeps) for node in nodes}
+        shims = {node: Shim(library, root / f"{node}.cells", keeps_synced=keeps) for node in nodes}
     if any(issubclass(kind, Layered) for kind in kinds):
-        layers = {node: Frames(here / f"{node}.frames", create=True) for node in nodes}
+        layers = {node: Frames(root / f"{node}.frames", create=True) for node in nodes}
     traced: tuple[str, ...] = ()
     if experiment.application is not None:
-        traced = triggers.TriggerFiles(here.parent / triggers.FOLDER).prepare_nodes(
+        traced = triggers.TriggerFiles(root.parent / triggers.FOLDER).prepare_nodes(
             TOPIC if experiment.workloads else ""
         )
     for node in nodes:
         launcher.select_release(node, previous=True)
-        lines = [line for it in (shims.get(node), layers.get(node)) if it for line in it.environment]
+        lines = [line for layer in (shims.get(node), layers.get(node)) if layer for line in layer.environment]
         launcher.set(node, [*lines, *traced])
     return shims, layers

@@ -31,10 +31,10 @@ class Duration:
     def _parse(self, value: object) -> object:
         if not isinstance(value, str):
             return value
-        found = _DURATION.fullmatch(value)
-        if found is None:
+        match = _DURATION.fullmatch(value)
+        if match is None:
             raise ValueError(f"'{value[:40]}' is not a duration, such as 500ms, 5s, 15m or 2h")
-        amount = Decimal(found[1]) * TIME_UNITS_MS[found[2]] / TIME_UNITS_MS[self.unit]
+        amount = Decimal(match[1]) * TIME_UNITS_MS[match[2]] / TIME_UNITS_MS[self.unit]
         return int(amount) if amount == int(amount) else float(amount)
 
 

@@ -148,8 +148,8 @@ def _missing(experiment: Experiment, means: Capabilities) -> list[str]:
         loads.append(("storage", "the backup and the mirror of an experiment need a cluster without TLS"))
     if tls and any(isinstance(plan, Burst) for plan in experiment.faults):
         loads.append(("burst", "the clients of a burst do not support TLS"))
-    found = dict.fromkeys([("toxiproxy", proxies.why_misconfigured()), *reasons, *loads])
-    return [f"{name}: {reason}" for name, reason in found if reason]
+    requirements = dict.fromkeys([("toxiproxy", proxies.why_misconfigured()), *reasons, *loads])
+    return [f"{name}: {reason}" for name, reason in requirements if reason]
 
 
 def _mount_disks(experiment: Experiment, built: Topology, stack: AsyncExitStack) -> str:
@@ -188,8 +188,10 @@ class _Run:
         self.view.has_begun = True
         arena.observer.start()
         clients = Workloads(experiment, self.settings.seed, load, self.settings.folder / HISTORY_FILE)
-        for own in clients.topics()[1:]:
-            self.recorder.write("unconsumed", partitions=[*map(own.partition_name, range(own.partitions))])
+        for topic_load in clients.topics()[1:]:
+            self.recorder.write(
+                "unconsumed", partitions=[*map(topic_load.partition_name, range(topic_load.partitions))]
+            )
         async with AsyncExitStack() as stack:
             stack.push_async_callback(clients.close)
             await stack.enter_async_context(in_background(self._supervisors()))

@@ -666,14 +666,14 @@ class Occurrence(NamedTuple):
 
 def schedule(faults: Sequence[FaultPlan], duration: float, seed: int) -> list[Occurrence]:
     """Return the occurrences of the faults in time order. The result depends only on the arguments."""
-    found: list[Occurrence] = []
+    occurrences: list[Occurrence] = []
     for number, plan in enumerate(faults):
-        found += [
+        occurrences += [
             Occurrence(a, min(b, duration), plan)
             for a, b in _times(plan, random.Random(f"{seed}/{number}"))
             if a < duration
         ]
-    return sorted(found, key=lambda occurrence: occurrence.begin)
+    return sorted(occurrences, key=lambda occurrence: occurrence.begin)
 
 
 def _times(plan: Timed, rng: random.Random) -> Iterable[tuple[float, float]]:
@@ -697,10 +697,10 @@ def find(name: str) -> Path:
     """Resolve a name or path to a file. Raises ExperimentError, which lists the known names, if there is none."""
     if name.endswith((".yml", ".yaml")):
         return Path(name)
-    known = available()
-    if name not in known:
-        raise ExperimentError(name, [f"there is no experiment with this name; {suggestion(name, sorted(known))}"])
-    return known[name]
+    paths = available()
+    if name not in paths:
+        raise ExperimentError(name, [f"there is no experiment with this name; {suggestion(name, sorted(paths))}"])
+    return paths[name]
 
 
 def load(path: Path) -> Experiment:
@@ -711,11 +711,13 @@ def load(path: Path) -> Experiment:
         raise ExperimentError(str(path), [error.strerror or str(error)]) from error
     except UnicodeDecodeError as error:
         raise ExperimentError(str(path), [f"the file is not valid text: {error.reason}; save it as UTF-8"]) from error
-    found = parse(text, source=str(path))
-    if found.application is None:
-        return found
-    directory = str((path.parent / found.application.directory).resolve())
-    return found.model_copy(update={"application": found.application.model_copy(update={"directory": directory})})
+    experiment = parse(text, source=str(path))
+    if experiment.application is None:
+        return experiment
+    directory = str((path.parent / experiment.application.directory).resolve())
+    return experiment.model_copy(
+        update={"application": experiment.application.model_copy(update={"directory": directory})}
+    )
 
 
 def parse(text: str, *, source: str) -> Experiment:

@@ -38,24 +38,24 @@ async def extend(client: Client) -> None:
 
 async def problems(client: Client) -> list[str]:
     """Use the definitions as an application would, and return a sentence for each that does not work."""
-    if VIRTUAL_HOST not in {one.name for one in await client.admin.list_virtual_hosts()}:
+    if VIRTUAL_HOST not in {vhost.name for vhost in await client.admin.list_virtual_hosts()}:
         return [f"the virtual host {VIRTUAL_HOST} is missing"]
     try:
-        found = [
+        problems = [
             f"a message with the routing key {key} did not reach {topic}"
             for key, topic in ROUTES.items()
             if not await _is_delivered(client, key, topic)
         ]
         if not await _is_limited(client):
-            found.append(f"the policy does not limit the length of {BILLING}")
+            problems.append(f"the policy does not limit the length of {BILLING}")
     except RaftmqError as error:
         return [f"the virtual host {VIRTUAL_HOST} cannot be used: {error}"]
-    return found
+    return problems
 
 
 async def _is_delivered(client: Client, key: str, topic: str) -> bool:
     published = await client.publish(ORDERS, key.encode(), routing_key=key)
-    if [one.topic for one in published.topics] != [topic]:
+    if [receipt.topic for receipt in published.topics] != [topic]:
         return False
     messages = await client.queues.receive(topic, QUEUE_GROUP, 1, wait_ms=20_000)
     return [message.value for message in messages] == [key.encode()]
@@ -64,6 +64,6 @@ async def _is_delivered(client: Client, key: str, topic: str) -> bool:
 async def _is_limited(client: Client) -> bool:
     for _ in range(10 * MAX_LENGTH):
         published = await client.publish(ORDERS, b"more", routing_key="order.paid", raise_errors=False)
-        if any(isinstance(one.error, QueueFull) for one in published.failed):
+        if any(isinstance(failure.error, QueueFull) for failure in published.failed):
             return True
     return False

@@ -62,7 +62,12 @@ class FaultScheduler:
         began = asyncio.get_running_loop().time()
         occurrences = schedule(self.experiment.faults, self.experiment.duration, self.seed)
         async with in_background([self._measure_when_steady()]):
-            await run_all([asyncio.sleep(self.experiment.duration), *(self._occur(one, began) for one in occurrences)])
+            await run_all(
+                [
+                    asyncio.sleep(self.experiment.duration),
+                    *(self._occur(occurrence, began) for occurrence in occurrences),
+                ]
+            )
         await self._repeat_until_hit()
 
     async def _measure_when_steady(self) -> None:
@@ -77,8 +82,8 @@ class FaultScheduler:
         plans = self.experiment.faults
         for plan in plans:
             while (repeat := plan.repeat) is not None:
-                own = (entry for entry in self.log if entry["repeat_of"] == plans.index(plan))
-                outcomes = Counter(with_role_checked(entry)["fired"] for entry in own)
+                entries = (entry for entry in self.log if entry["repeat_of"] == plans.index(plan))
+                outcomes = Counter(with_role_checked(entry)["fired"] for entry in entries)
                 best_share = repeat.hits / max(1, repeat.hits + outcomes[False])
                 if outcomes[True] >= repeat.hits or best_share < self.experiment.minimum.repeats_fired:
                     break

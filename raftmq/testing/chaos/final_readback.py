@@ -248,7 +248,7 @@ async def _read_copy(arena: RunContext, node: NodeId, topic: str, bound: Partiti
     The read is never forwarded to another node.
     """
     rows: list[tuple[int, int, int]] = []
-    found: dict[int, str] = {}
+    digests: dict[int, str] = {}
     first = offset = _first_full_block(bound)
     end = bound.high_watermark
     gives_up = asyncio.get_running_loop().time() + COPY_SECONDS
@@ -278,7 +278,7 @@ async def _read_copy(arena: RunContext, node: NodeId, topic: str, bound: Partiti
                 offset = answer.next_offset
                 gives_up = asyncio.get_running_loop().time() + COPY_SECONDS
                 complete = bisect_left(rows, (offset // TOGETHER * TOGETHER,))
-                found |= fingerprints(row for row in rows[:complete] if first <= row[0] < end)
+                digests |= fingerprints(row for row in rows[:complete] if first <= row[0] < end)
                 del rows[:complete]
             elif asyncio.get_running_loop().time() > gives_up:
                 return None
@@ -287,8 +287,8 @@ async def _read_copy(arena: RunContext, node: NodeId, topic: str, bound: Partiti
                 now = (await arena.admin.list_offsets(topic, timeout_ms=READ_TIMEOUT_MS))[bound.partition]
                 if now.log_start_offset > offset:  # retention has removed the next records
                     first = offset = _first_full_block(now)
-    found |= fingerprints(row for row in rows if first <= row[0] < end)
-    return {block: digest for block, digest in found.items() if block >= first}
+    digests |= fingerprints(row for row in rows if first <= row[0] < end)
+    return {block: digest for block, digest in digests.items() if block >= first}
 
 
 def _first_full_block(bound: PartitionOffsets) -> int:

@@ -55,7 +55,7 @@ class History:
 
     def violations(self) -> list[str]:
         """Return a sentence for each property that does not hold."""
-        found = {
+        counts = {
             "produce calls failed": self.failed_produces,
             "elections took place during the hang": self.elections,
             "messages became dead letters": self.dead_letters,
@@ -64,7 +64,7 @@ class History:
             "records were lost": len(set(self.acknowledged) - set(self.read)),
             "records were read twice or out of order": sum(map(int.__ge__, self.read, self.read[1:])),
         }
-        return [f"{number} {what}" for what, number in found.items() if number]
+        return [f"{number} {what}" for what, number in counts.items() if number]
 
     def summary(self) -> str:
         return (
@@ -123,7 +123,7 @@ async def run(
 
 
 async def _until_uploaded(client: Client, size: int) -> None:
-    while (found := await client.monitoring.topic_size(TOPIC)) is None or found.remote_bytes < size:  # noqa: ASYNC110
+    while (topic_size := await client.monitoring.topic_size(TOPIC)) is None or topic_size.remote_bytes < size:  # noqa: ASYNC110
         await asyncio.sleep(_POLL_S)
 
 

@@ -71,7 +71,7 @@ class History:
         within = {place: value for place, value in self.consumed.items() if place[1] < self.copied_ends[place[0]]}
         values = set(self.copied.values())
         copied = self.copied.keys()
-        found = {
+        counts = {
             "records differ from the source or are missing": sum(self.copied.get(at) != v for at, v in within.items()),
             "records were copied twice": len(self.copied) - len(values),
             "aborted records were copied": len(values & self.aborted),
@@ -82,7 +82,7 @@ class History:
                 self.written_after[partition] != end for partition, end in self.copied_ends.items()
             ),
         }
-        return [f"{number} {what}" for what, number in found.items() if number] + self.problems
+        return [f"{number} {what}" for what, number in counts.items() if number] + self.problems
 
     def summary(self) -> str:
         gaps = sum(self.copied_ends.values()) - len(self.copied)
@@ -224,7 +224,7 @@ async def _until_more_copied(client: Client) -> None:
     first = None
     while True:
         with suppress(RaftmqError):
-            copied = sum(one.offset for one in (await client.groups.committed(CONSUMER_GROUP)).values())
+            copied = sum(committed.offset for committed in (await client.groups.committed(CONSUMER_GROUP)).values())
             first = copied if first is None else first
             if copied >= first + STEP_RECORDS:
                 return
@@ -267,7 +267,7 @@ async def _resume(client: Client, history: History) -> None:
     """Resume work on the mirrored topic after failover: read it, write a final record to each partition, and run the
     consumer group and the work queue until they have processed those records.
     """
-    history.copied_ends = {one.partition: one.high_watermark for one in await client.list_offsets(TOPIC)}
+    history.copied_ends = {bounds.partition: bounds.high_watermark for bounds in await client.list_offsets(TOPIC)}
     async with client.consumer(TOPIC, start="earliest", until="high_watermark") as reader:
         history.copied = {(record.partition, record.offset): record.value or b"" async for record in reader}
     async with client.producer(TOPIC) as producer:

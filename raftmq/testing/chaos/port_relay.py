@@ -61,10 +61,10 @@ class PortRelay:
             await _join((reader, writer), await asyncio.open_connection(sock=onward.dup()))
 
 
-async def _join(one: _Connection, other: _Connection) -> None:
+async def _join(first: _Connection, other: _Connection) -> None:
     """Copy the data in both directions until the connections end."""
-    with closing(one[1]), closing(other[1]):
-        await asyncio.gather(_copy(one[0], other[1]), _copy(other[0], one[1]))
+    with closing(first[1]), closing(other[1]):
+        await asyncio.gather(_copy(first[0], other[1]), _copy(other[0], first[1]))
 
 
 async def _copy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:

@@ -58,9 +58,9 @@ def find_server() -> Path | None:
     named = os.environ.get(BINARY_VARIABLE)
     if named:
         return Path(named) if Path(named).is_file() and os.access(named, os.X_OK) else None
-    found = shutil.which("toxiproxy-server")
-    if found:
-        return Path(found)
+    executable = shutil.which("toxiproxy-server")
+    if executable:
+        return Path(executable)
     return TOOLS.resolve() if os.access(TOOLS, os.X_OK) else None
 
 

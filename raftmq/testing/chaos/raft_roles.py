@@ -138,18 +138,18 @@ class Roles:
     def _read(self, nodes: Iterable[NodeId]) -> None:
         for node in nodes:
             for line in self._logs[node].new_lines():
-                if found := _EVENT.search(line):
-                    self._apply(node, found)
+                if match := _EVENT.search(line):
+                    self._apply(node, match)
 
-    def _apply(self, node: NodeId, found: re.Match[str]) -> None:
-        if found[1] == "starting":
+    def _apply(self, node: NodeId, match: re.Match[str]) -> None:
+        if match[1] == "starting":
             self._leading[node].clear()
-            if pid := re.search(r" pid=(\d+)", found.string):
+            if pid := re.search(r" pid=(\d+)", match.string):
                 self._pids[node] = int(pid[1])
-        elif found[2] is not None:
-            group = int(found[2])
-            term = int(found[3])
-            if found[1] == "leadership ended":
+        elif match[2] is not None:
+            group = int(match[2])
+            term = int(match[3])
+            if match[1] == "leadership ended":
                 self._leading[node].pop(group, None)
             else:
                 self._leading[node][group] = term

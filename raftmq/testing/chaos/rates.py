@@ -15,8 +15,8 @@ _MULTIPLE = r"^(?:([0-9]+(?:\.[0-9]+)?)x )?max$"
 
 def multiple_of(rate: str) -> float:
     """Return the multiple in a rate such as ``0.5x max``, or 0 if the text is not such a rate."""
-    found = re.fullmatch(_MULTIPLE, rate)
-    return float(found[1] or 1) if found else 0.0
+    match = re.fullmatch(_MULTIPLE, rate)
+    return float(match[1] or 1) if match else 0.0
 
 
 def _checked(rate: object) -> int | str:

@@ -137,9 +137,9 @@ class StorageFeatures:
     async def _first_version(self) -> int:
         """Wait until the new cluster has raised its version, and return that. A very old release reports none."""
         async with asyncio.timeout(_TIMEOUT_MS / 1000):
-            while (found := (await self._arena.admin.cluster.describe()).version) is not None:
-                if found.version == found.newest and not found.unheard:
-                    return found.version
+            while (version := (await self._arena.admin.cluster.describe()).version) is not None:
+                if version.version == version.newest and not version.unheard:
+                    return version.version
                 await asyncio.sleep(_POLL_S)
         return 0
 

@@ -47,9 +47,9 @@ class Topology:
         """Return the given proxy names, plus the Kafka, AMQP and SQS proxies of each node whose gRPC client proxy is
         among them.
         """
-        found = list(proxies)
-        nodes = [node for node in self.nodes if link("clients", node) in found]
-        return found + [link(name, node) for node in nodes for name in PROTOCOLS if link(name, node) in self.routes]
+        names = list(proxies)
+        nodes = [node for node in self.nodes if link("clients", node) in names]
+        return names + [link(name, node) for node in nodes for name in PROTOCOLS if link(name, node) in self.routes]
 
     @property
     def client_links(self) -> list[str]:
@@ -132,14 +132,14 @@ def build(
     if proxied:
         links = [*permutations(numbers, 2), *product(["clients", *workers] if client_links else workers, numbers)]
     ports = free_ports((3 + kafka + amqp + sqs) * plan.nodes + len(links))
-    own = {i: (ports.pop(), ports.pop(), ports.pop()) for i in numbers}
+    node_ports = {i: (ports.pop(), ports.pop(), ports.pop()) for i in numbers}
     # Nodes dial each other's peer port, all others the client port.
-    routes = {link(source, i): (ports.pop(), own[i][1 if isinstance(source, int) else 0]) for source, i in links}
+    routes = {link(source, i): (ports.pop(), node_ports[i][1 if isinstance(source, int) else 0]) for source, i in links}
     nodes = tuple(
         entry(
             i,
             directory,
-            own[i],
+            node_ports[i],
             kafka_port=ports.pop() if kafka else None,
             amqp_port=ports.pop() if amqp else None,
             sqs_port=ports.pop() if sqs else None,

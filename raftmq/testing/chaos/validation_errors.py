@@ -51,22 +51,22 @@ def _resolve(location: Location, root: type[BaseModel], variants: Variants) -> t
 
 def _reworded(location: Location, section: Any, details: Sequence[ErrorDetails], variants: Variants) -> ErrorDetails:
     """Merge the validation errors of one key into one. Pydantic reports one error for each type in a union."""
-    detail = next((one for one in details if one["type"] != "literal_error"), details[0])
+    detail = next((detail for detail in details if detail["type"] != "literal_error"), details[0])
     given = detail["input"]
     context = detail.get("ctx", {})
     words = [
         word
-        for one in details
-        if one["type"] == "literal_error"
-        for word in re.findall(r"'([^']+)'", one["ctx"]["expected"])
+        for detail in details
+        if detail["type"] == "literal_error"
+        for word in re.findall(r"'([^']+)'", detail["ctx"]["expected"])
     ]
     if detail["type"] == "extra_forbidden":
         text = f"unknown key; {suggestion(str(location[-1]), keys_of(section))}"
     elif detail["type"] == "union_tag_invalid":
         key = context["discriminator"].strip("'")
-        known = variants[str(location[0])]
+        tags = variants[str(location[0])]
         location = (*location, key)
-        text = f"there is no {key} '{context['tag']}'; {suggestion(context['tag'], known)}"
+        text = f"there is no {key} '{context['tag']}'; {suggestion(context['tag'], tags)}"
     elif detail["type"] == "union_tag_not_found":
         text = f"the key {context['discriminator']} is required"
     elif words and isinstance(given, str):

@@ -119,14 +119,16 @@ def judge(experiment: Experiment, events: History, faults: Sequence[dict[str, An
     judged = []
     empty = []
     for check in properties.all_checks(bounds):
-        found = check.run(events)
+        findings = check.run(events)
         wanted = check.name in named
-        empty += [f"{check.name}: {said}" for said in found.unclear[:1]]
-        if wanted or found.count:
-            said = check.description + (f" Here: {promised[check.name]}." if check.name in promised else "")
-            evidence = tuple(found.violations)
-            is_unclear = bool(found.unclear)
-            judged.append(PropertyResult(check.name, said, wanted, found.examined, found.count, evidence, is_unclear))
+        empty += [f"{check.name}: {reason}" for reason in findings.unclear[:1]]
+        if wanted or findings.count:
+            description = check.description + (f" Here: {promised[check.name]}." if check.name in promised else "")
+            evidence = tuple(findings.violations)
+            is_unclear = bool(findings.unclear)
+            judged.append(
+                PropertyResult(check.name, description, wanted, findings.examined, findings.count, evidence, is_unclear)
+            )
     judged.sort(key=lambda property_: not property_.name.startswith("application-"))
     broken = [f"{property_.name}: {property_.evidence[0]}" for property_ in judged if property_.violations]
     broken += wrong
@@ -140,7 +142,7 @@ def judge(experiment: Experiment, events: History, faults: Sequence[dict[str, An
         level = Level.INVALID
     else:
         level = Level.PASS
-    if events.life and any(one.violations and one.name.startswith("application-") for one in judged):
+    if events.life and any(result.violations and result.name.startswith("application-") for result in judged):
         steps = [f"{time / 1e6:9.3f} s  {text}" for time, text in events.life.steps]
         figures["message_life"] = [events.life.title, *steps]
     return Verdict(experiment.name, level, tuple(broken + empty), tuple(judged), figures, tuple(faults))
@@ -161,20 +163,20 @@ def _bounds(experiment: Experiment, events: History, faults: Sequence[dict[str, 
     """Return the experiment's time limits, extended if the cluster's election timeout is longer than the one second
     that they assume."""
     cluster = experiment.cluster
-    found = experiment.bounds.model_dump()
+    values = experiment.bounds.model_dump()
     longer_s = ELECTION_TIMEOUTS * max(0, cluster.election_timeout_ms - 1000) / 1000
     for name in ("leader_s", "acknowledged_s", "latency_s", "unavailable_s_max", "wait_s_max"):
-        if found[name] is not None:
-            found[name] += longer_s
-    if (wait_s := found.pop("wait_s_max")) is not None:
+        if values[name] is not None:
+            values[name] += longer_s
+    if (wait_s := values.pop("wait_s_max")) is not None:
         limit = WaitLimit(wait_s, wait_limits.find_periods(experiment, faults, is_default=False))
-        found["client_wait"] = limit if experiment.workloads else None
-        found["application_wait"] = limit if "application-resumes" in experiment.properties else None
+        values["client_wait"] = limit if experiment.workloads else None
+        values["application_wait"] = limit if "application-resumes" in experiment.properties else None
     else:
         periods = wait_limits.find_periods(experiment, faults, is_default=True)
         limit = WaitLimit(wait_limits.derive_default_s(experiment), periods)
-        found["client_wait"] = limit if limit.can_be_exceeded and waits.list_clients(events) else None
-    return Bounds(**found, retention_bytes=cluster.retention_bytes)
+        values["client_wait"] = limit if limit.can_be_exceeded and waits.list_clients(events) else None
+    return Bounds(**values, retention_bytes=cluster.retention_bytes)
 
 
 def _warn_of_stalls(experiment: Experiment, events: History, faults: Sequence[dict[str, Any]]) -> list[str]:
@@ -197,8 +199,10 @@ def judge_folder(folder: Path) -> tuple[Verdict, History]:
     incomplete."""
     if (folder / RUN_FILE).exists():
         for name, size in json.loads((folder / RUN_FILE).read_text()).get("bytes", {}).items():
-            if (found := (folder / name).stat().st_size) < size:
-                raise ValueError(f"{name} is incomplete: it has {found:,} of the {size:,} bytes that the run wrote")
+            if (actual_size := (folder / name).stat().st_size) < size:
+                raise ValueError(
+                    f"{name} is incomplete: it has {actual_size:,} of the {size:,} bytes that the run wrote"
+                )
     experiment = Experiment.model_validate_json((folder / EXPERIMENT_FILE).read_text())
     faults = [json.loads(line) for line in (folder / FAULTS_FILE).read_text().splitlines()]
     events = jsonl_recorder.load(folder / HISTORY_FILE)
@@ -282,7 +286,7 @@ def _figures(events: History, faults: Sequence[dict[str, Any]]) -> dict[str, Any
         "waits": list_longest_waits(events),
     }
     if workloads := load_figures.of_workloads(events):
-        figures["rates"] = {name: _rate_figures(found) for name, found in workloads.items()}
+        figures["rates"] = {name: _rate_figures(workload) for name, workload in workloads.items()}
     if events.storage:
         figures["storage"] = events.storage | {"bulk_records": len(events.bulk.times)}
     if levels := resource_leaks.cluster_levels(events):
@@ -294,17 +298,21 @@ def _figures(events: History, faults: Sequence[dict[str, Any]]) -> dict[str, Any
         leader = [liveness.first_leader(events, events.name(p), healed) for p in parts]
         acked = [liveness.first_acknowledged(events, p, healed) for p in parts]
         for name, times in (("leader_after_heal_s", leader), ("acknowledged_after_heal_s", acked)):
-            known = [t for t in times if t is not None]
-            figures[name] = round(max(known), 2) if known and len(known) == len(times) else None
+            measured = [t for t in times if t is not None]
+            figures[name] = round(max(measured), 2) if measured and len(measured) == len(times) else None
     return figures
 
 
 # -- figures -----------------------------------------------------------------------------------------------------------
 
 
-def _rate_figures(found: load_figures.WorkloadFigures) -> dict[str, Any]:
-    rates = {"planned": found.overall.planned, "reached": found.overall.reached, "without_faults": found.calm.reached}
-    measured = {"capacities": found.capacities, "multiple": found.multiple} if found.capacities else {}
+def _rate_figures(workload: load_figures.WorkloadFigures) -> dict[str, Any]:
+    rates = {
+        "planned": workload.overall.planned,
+        "reached": workload.overall.reached,
+        "without_faults": workload.calm.reached,
+    }
+    measured = {"capacities": workload.capacities, "multiple": workload.multiple} if workload.capacities else {}
     return {name: round(rate, 1) for name, rate in rates.items()} | measured
 
 
@@ -319,15 +327,15 @@ def latencies(events: History) -> dict[str, Any]:
 
     A value is None if there are too few samples.
     """
-    found = latency.measure(events)
-    if found is None:
+    measured = latency.measure(events)
+    if measured is None:
         return {}
     healed = events.fault_spans[-1][1]
     return {
-        "p99_before_ms": found.before_ms,
-        "p99_limit_ms": found.limit_ms,
-        "p99_at_the_end_ms": found.at_the_end_ms,
-        "p99_back_after_s": None if found.back is None else round((found.back - healed) / 1e6, 1),
+        "p99_before_ms": measured.before_ms,
+        "p99_limit_ms": measured.limit_ms,
+        "p99_at_the_end_ms": measured.at_the_end_ms,
+        "p99_back_after_s": None if measured.back is None else round((measured.back - healed) / 1e6, 1),
     }
 
 
@@ -337,20 +345,26 @@ def service(events: History) -> dict[str, Any]:
     later = elections.since_first_fault(events)
     unavailable = [outage.seconds for outage in availability.longest_in_faults(events).values()]
     whole = [outage.seconds for outages in availability.outages(events).values() for outage in outages]
-    held = [sum(finding.terms for finding in found) for found in elections.in_faults(events).values()]
+    held = [
+        sum(finding.terms for finding in partition_elections)
+        for partition_elections in elections.in_faults(events).values()
+    ]
     return {
         "unavailable_in_faults_s": round(max(unavailable), 1) if unavailable else None,
         "unavailable_s": round(max(whole, default=0), 1),
         "elections_in_faults": max(held, default=None),
-        "elections": {partition: sum(one.terms for one in found) for partition, found in later.items()},
+        "elections": {
+            partition: sum(election.terms for election in partition_elections)
+            for partition, partition_elections in later.items()
+        },
     }
 
 
 def list_longest_waits(events: History) -> list[dict[str, Any]]:
     """Return the longest wait during the faults of each client, and of each of the application's queues and groups."""
-    found = list(waits.find_client_waits(events))
+    all_waits = list(waits.find_client_waits(events))
     for source, samples in events.progress.items():
-        found += waits.find_standstills(source, samples)
+        all_waits += waits.find_standstills(source, samples)
     return [
         {
             "client": wait.client,
@@ -358,14 +372,14 @@ def list_longest_waits(events: History) -> list[dict[str, Any]]:
             "began_s": round(wait.begin / 1e6, 1),
             "waited_s": round(wait.seconds, 1),
         }
-        for wait in waits.find_longest(found, events.fault_spans)
+        for wait in waits.find_longest(all_waits, events.fault_spans)
     ]
 
 
 def application_figures(events: History) -> dict[str, Any]:
     """Return the final counts of each queue and consumer group, and the seconds that it took to resume after each
     fault."""
-    found = {}
+    figures = {}
     for source, samples in events.progress.items():
         resumed = [(healed, application.resumed_at(samples, healed)) for _, healed in events.fault_spans]
         delays = [None if time is None else round((time - healed) / 1e6, 1) for healed, time in resumed]
@@ -373,14 +387,14 @@ def application_figures(events: History) -> dict[str, Any]:
         counts["processed"] = samples[-1].processed
         unobserved = [application.unobserved_s(samples, healed, time) for healed, time in resumed if time is not None]
         counts["unobserved_s"] = round(max(unobserved, default=0.0), 1)
-        found[source] = counts | {"resumed_after_s": delays, "takeover": application.takeover(events, source)}
-    return found
+        figures[source] = counts | {"resumed_after_s": delays, "takeover": application.takeover(events, source)}
+    return figures
 
 
 def resources(events: History) -> dict[str, Any]:
     """Return each node's threads, files and megabytes of memory, before the faults and at the end."""
-    found: dict[str, Any] = {}
+    usage_by_node: dict[str, Any] = {}
     for usage in events.resources:
         now = [usage.threads, usage.files, usage.memory_bytes >> 20]
-        found.setdefault(str(usage.node), [now, now])[1] = now
-    return found
+        usage_by_node.setdefault(str(usage.node), [now, now])[1] = now
+    return usage_by_node

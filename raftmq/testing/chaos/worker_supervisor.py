@@ -76,8 +76,8 @@ class Worker:
             while True:
                 await self._may_live.wait()
                 life += 1
-                own = {"history": beside(self._history, f"{self.name}.{life}"), "first": next(first_values)}
-                process = await self._start(task.model_copy(update=own))
+                overrides = {"history": beside(self._history, f"{self.name}.{life}"), "first": next(first_values)}
+                process = await self._start(task.model_copy(update=overrides))
                 stopper = asyncio.create_task(_stop_process(process, stopping))
                 try:
                     status = await process.wait()
@@ -160,8 +160,8 @@ class WorkerProcesses:
     async def run(self, name: str, task: Task, stopping: asyncio.Event) -> None:
         """Keep a worker running until cancelled. Raises OSError if it exits without being killed by a fault."""
         worker = self.workers[name] = Worker(name, self.history, self.python)
-        own = {"ports": self.topology.ports_of(name), "tls": self.topology.tls}
-        await worker.run(task.model_copy(update=own), stopping)
+        overrides = {"ports": self.topology.ports_of(name), "tls": self.topology.tls}
+        await worker.run(task.model_copy(update=overrides), stopping)
 
     async def wait_begun(self, names: Sequence[str]) -> None:
         """Wait until these workers have started, which takes seconds on a busy machine. Raises TimeoutError

@@ -68,11 +68,13 @@ class Workloads:
         self._own = WorkloadRunner(load)
         self._processes: list[tuple[LoadProcess[None], Callable[[Load], None]]] = []
 
-    async def add(self, name: str, rate: float, start: Callable[[Load], None], process: int = 0, **own: Any) -> None:
-        """Create a process in which `start` will start clients. `own` overrides fields of their ``Load``."""
+    async def add(
+        self, name: str, rate: float, start: Callable[[Load], None], process: int = 0, **overrides: Any
+    ) -> None:
+        """Create a process in which `start` will start clients. `overrides` overrides fields of their ``Load``."""
         load = self._load
         shared = ("bootstrap", "topic", "partitions", "tls", "kafka_bootstrap", "amqp_addresses")
-        settings = {field: getattr(load, field) for field in shared} | {"sqs_endpoints": ()} | own
+        settings = {field: getattr(load, field) for field in shared} | {"sqs_endpoints": ()} | overrides
         history = beside(self._history, f"load-{len(self._processes) + 1}")
         clients = _Clients(settings, history, load.recorder.began_ns, next(first_values), name, process, rate)
         # The first process waits for the imports.
@@ -95,14 +97,16 @@ class Workloads:
     async def _add_workload(self, number: int, plan: WorkloadPlan) -> None:
         name = f"workloads[{number}] ({plan.workload})"
         start = partial(workloads.start, plan, number=number, seed=self._seed)
-        own: dict[str, Any] = {"sqs_endpoints": self._load.sqs_endpoints} if plan.workload == "sqs" else {}
+        overrides: dict[str, Any] = {"sqs_endpoints": self._load.sqs_endpoints} if plan.workload == "sqs" else {}
         if isinstance(plan, Produce) and plan.topic:
-            own = {"topic": plan.topic, "partitions": self._experiment.separate_topics[plan.topic]}
+            overrides = {"topic": plan.topic, "partitions": self._experiment.separate_topics[plan.topic]}
         if isinstance(plan, Produce) and plan.multiple:
             for i in range(plan.producers):
-                await self.add(name, 0, partial(start, producer=i), i, measured_rate=MeasuredRate(plan.multiple), **own)
+                await self.add(
+                    name, 0, partial(start, producer=i), i, measured_rate=MeasuredRate(plan.multiple), **overrides
+                )
         else:
-            await self.add(name, planned_rate(plan), start, **own)
+            await self.add(name, planned_rate(plan), start, **overrides)
 
     async def each(self, phase: Callable[[WorkloadRunner], Awaitable[T]]) -> list[T]:
         """Run a method of ``WorkloadRunner`` in all processes at once, and return the results."""

@@ -48,12 +48,12 @@ class RecordedCalls(CoordinatorCalls, ABC):
     async def call(self, method: AnyMethod, request: Any, **options: Any) -> Any:
         if not isinstance(request, groups_pb2.CommitOffsetsRequest):
             return await super().call(method, request, **options)
-        offsets = {(one.topic, one.partition): one.offset for one in request.offsets}
+        offsets = {(entry.topic, entry.partition): entry.offset for entry in request.offsets}
         starts = (self._consumer._taking.keys() - self._consumer._commits.committed.keys()) & offsets.keys()
         commit = OffsetCommit(request.member_id, request.member_epoch, offsets, starts)
         with self.recording(commit):
             response = await super().call(method, request, **options)
-            commit.refused = {(one.topic, one.partition): one.error.reason for one in response.refused}
+            commit.refused = {(refusal.topic, refusal.partition): refusal.error.reason for refusal in response.refused}
             commit.is_doubtful = options["doubt"].is_there
         return response
 

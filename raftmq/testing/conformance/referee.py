@@ -100,12 +100,12 @@ async def check(client: Client, outputs: Mapping[str, Output], experiment: str) 
     async with client.consumer(TOPIC, start="earliest", until="high_watermark") as consumer:
         log = [Stored((record.value or b"").decode(), record.partition, record.offset) async for record in consumer]
     members = (await client.groups.describe(CONSUMER_GROUP)).members
-    found = list(violations(log, outputs, experiment))
-    found += [f"member {member.member_id} did not leave its group" for member in members]
+    problems = list(violations(log, outputs, experiment))
+    problems += [f"member {member.member_id} did not leave its group" for member in members]
     _, counts = await client.queues.describe_group(TOPIC, QUEUE_GROUP)
     if not any(partition.retried or partition.expired_leases for partition in counts):
-        found.append(f"'work' never retried record {FAILS_ONCE}, whose first attempt must fail")
-    return found
+        problems.append(f"'work' never retried record {FAILS_ONCE}, whose first attempt must fail")
+    return problems
 
 
 def violations(log: Sequence[Stored], outputs: Mapping[str, Output], experiment: str = "") -> Iterator[str]:
@@ -182,10 +182,10 @@ async def main(step: str, experiment: str) -> int:
         if step != "check":
             await {"send-slow": send_slow, "send-both": send_both, "add-partitions": add_partitions}[step](client)
             return 0
-        found = await check(client, read_outputs(Path(os.environ["RAFTMQ_CHAOS_DIR"])), experiment)
+        problems = await check(client, read_outputs(Path(os.environ["RAFTMQ_CHAOS_DIR"])), experiment)
     # The verdict quotes the last lines.
-    print(*found[SHOWN_MAX:], *found[:SHOWN_MAX], f"{len(found)} violations", sep="\n")
-    return 1 if found else 0
+    print(*problems[SHOWN_MAX:], *problems[:SHOWN_MAX], f"{len(problems)} violations", sep="\n")
+    return 1 if problems else 0
 
 
 if __name__ == "__main__":

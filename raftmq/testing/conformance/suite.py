@@ -55,14 +55,14 @@ async def run(experiment: Experiment, settings: Settings, view: View) -> Verdict
     """Run an experiment of the suite, and write its verdict and report to the folder of `settings`."""
     verdict, history = await engine.run(experiment, settings, view)
     if verdict.level is Level.PASS:
-        found = check_failover(history)
-        if found.violations:
+        findings = check_failover(history)
+        if findings.violations:
             level = Level.FAIL
-        elif found.unclear:
+        elif findings.unclear:
             level = Level.INVALID
         else:
             level = Level.PASS
-        verdict = replace(verdict, level=level, reasons=(*found.violations, *found.unclear))
+        verdict = replace(verdict, level=level, reasons=(*findings.violations, *findings.unclear))
         (settings.folder / VERDICT_FILE).write_text(json.dumps(verdict.as_json(), indent=1) + "\n")
     page.write(settings.folder / REPORT_FILE, experiment, verdict, history, seed=settings.seed)
     return verdict
@@ -74,16 +74,16 @@ def check_failover(history: History) -> Findings:
     Any chaos experiment checks that an application resumes after a fault. That alone would pass a client that merely
     waits for its node to return.
     """
-    found = Findings()
+    findings = Findings()
     for injected, healed in history.fault_spans:
         due = injected + FAILOVER_S * 1_000_000
         for source, samples in history.progress.items() if healed > due + 1_000_000 else ():
-            found.examined += 1
+            findings.examined += 1
             # The first seconds do not count, because the messages that were already on their way are processed then.
             counts = [sample.processed for sample in samples if (injected + due) / 2 <= sample.time <= healed]
             if len(counts) < 2:
-                found.unclear.append(f"{source} could not be observed during the fault at {seconds(injected)}")
+                findings.unclear.append(f"{source} could not be observed during the fault at {seconds(injected)}")
             elif counts[-1] == counts[0]:
                 violation = f"failover: {source} made no progress until the fault at {seconds(injected)} was healed"
-                judge_time(history, found, violation, injected, healed, FAILOVER_S)
-    return found
+                judge_time(history, findings, violation, injected, healed, FAILOVER_S)
+    return findings

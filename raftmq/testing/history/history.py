@@ -383,11 +383,11 @@ class Group:
         An assignment is left out if another member already had one with a newer epoch, because its member has then read
         no records from the partition.
         """
-        found: list[Ownership] = []
+        owners: list[Ownership] = []
         for ownership in self.owned:
-            if ownership.partition == partition and (not found or ownership.epoch >= found[-1].epoch):
-                found.append(ownership)
-        return found
+            if ownership.partition == partition and (not owners or ownership.epoch >= owners[-1].epoch):
+                owners.append(ownership)
+        return owners
 
     def commits_of(self, partition: str, *outcomes: Outcome) -> list[Commit]:
         return [commit for commit in self.commits if commit.partition == partition and commit.outcome in outcomes]
@@ -506,20 +506,20 @@ class Queue:
     @cached_property
     def by_message(self) -> dict[Message, list[Delivery]]:
         """The deliveries of each message, in the order in which its leases were granted."""
-        found: dict[Message, list[Delivery]] = {}
+        deliveries: dict[Message, list[Delivery]] = {}
         for given in self.deliveries:
-            found.setdefault(given.message, []).append(given)
-        for same in found.values():
+            deliveries.setdefault(given.message, []).append(given)
+        for same in deliveries.values():
             same.sort(key=lambda delivery: (delivery.lease, delivery.time))
-        return dict(sorted(found.items()))
+        return dict(sorted(deliveries.items()))
 
     @cached_property
     def by_token(self) -> dict[tuple[str, int, int], list[Settlement]]:
         """The workers' acknowledgements, rejections and lease extensions by delivery token, in the order of sending."""
-        found: dict[tuple[str, int, int], list[Settlement]] = {}
+        settlements: dict[tuple[str, int, int], list[Settlement]] = {}
         for settlement in self.settlements:
-            found.setdefault(settlement.token, []).append(settlement)
-        return found
+            settlements.setdefault(settlement.token, []).append(settlement)
+        return settlements
 
     def said(self, delivery: Delivery) -> list[Settlement]:
         return self.by_token.get((delivery.partition, delivery.offset, delivery.lease), [])

@@ -466,8 +466,8 @@ class Reader:
 
     def _transaction(self, event: Mapping[str, Any]) -> None:
         outcome = Outcome[event["type"].upper()]
-        found = Transaction(event["name"], outcome, event["stored"], event["in_doubt"])
-        self.history.transactions.append(found)
+        transaction = Transaction(event["name"], outcome, event["stored"], event["in_doubt"])
+        self.history.transactions.append(transaction)
         self.history.sparse.update(map(self.history.partitions.of, event["partitions"]))
 
     def _progress(self, event: Mapping[str, Any]) -> None:
@@ -498,8 +498,8 @@ class Reader:
             name: TopicLayout(identity, factor, tuple(tuple(replicas) for replicas in partitions))
             for name, (identity, factor, partitions) in event["topics"].items()
         }
-        known = event["t"], event["node"], event["pid"], event["boot"], event["version"], tuple(event["nodes"])
-        self.history.metadata.append(Metadata(*known, topics, event["last"]))
+        fields = event["t"], event["node"], event["pid"], event["boot"], event["version"], tuple(event["nodes"])
+        self.history.metadata.append(Metadata(*fields, topics, event["last"]))
 
     def _resources(self, event: Mapping[str, Any]) -> None:
         sample = Resources(event["node"], event["threads"], event["files"], event["memory"], event.get("kinds"))
@@ -585,16 +585,18 @@ class _QueueReader:
                     copies.setdefault(value, [offsets[value]]).append(offset)
         for queue in self._by_value:
             queue.deliveries = [
-                one._replace(offset=offsets.get(one.offset, -2 - one.offset))
-                for one in queue.deliveries
-                if one.offset not in copies
+                delivery._replace(offset=offsets.get(delivery.offset, -2 - delivery.offset))
+                for delivery in queue.deliveries
+                if delivery.offset not in copies
             ]
-            ambiguous = [one for one in queue.settlements if one.offset in copies]
-            queue.settlements = [one for one in queue.settlements if one.offset not in copies]
+            ambiguous = [settlement for settlement in queue.settlements if settlement.offset in copies]
+            queue.settlements = [settlement for settlement in queue.settlements if settlement.offset not in copies]
             for settlement in queue.settlements:
                 settlement.offset = offsets.get(settlement.offset, -2 - settlement.offset)
             queue.settlements += [
-                replace(one, offset=offset, outcome=Outcome.INFO) for one in ambiguous for offset in copies[one.offset]
+                replace(settlement, offset=offset, outcome=Outcome.INFO)
+                for settlement in ambiguous
+                for offset in copies[settlement.offset]
             ]
 
     def deliver(self, event: Mapping[str, Any]) -> None:

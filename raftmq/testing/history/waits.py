@@ -114,8 +114,10 @@ def _find_writer_waits(history: History) -> Iterator[Wait]:
         is_first_of_batch = row == 0 or sends.op[row] != sends.op[row - 1]
         if is_first_of_batch and client in history.writers:
             rows[history.writers[client], sends.partition[row]].append(row)
-    for (writer, partition), own in rows.items():
-        attempts = (Attempt(sends.invoked[row], sends.returned[row], sends.outcome[row] == Outcome.OK) for row in own)
+    for (writer, partition), writer_rows in rows.items():
+        attempts = (
+            Attempt(sends.invoked[row], sends.returned[row], sends.outcome[row] == Outcome.OK) for row in writer_rows
+        )
         yield from _join_attempts(writer, f"to write to {history.name(partition)}", attempts)
 
 
@@ -146,7 +148,13 @@ def _find_queue_waits(history: History, queue: Queue) -> Iterator[Wait]:
     if queue.ordered:
         return
     # Until a worker settles a message, all workers may be busy.
-    activity = sorted([0, *(one.time for one in queue.deliveries), *(one.invoked for one in queue.settlements)])
+    activity = sorted(
+        [
+            0,
+            *(delivery.time for delivery in queue.deliveries),
+            *(settlement.invoked for settlement in queue.settlements),
+        ]
+    )
     for first, *_ in queue.by_message.values():
         if first.attempt == 1:
             idle_since = activity[bisect_left(activity, first.time) - 1]

@@ -119,10 +119,10 @@ class Worker(Generic[OutcomeT]):
         self.preload()
         self._thread = ThreadPoolExecutor(1)
         """Waits for the process. Many workers would use up the threads of the event loop's own executor."""
-        self._connection, theirs = _CONTEXT.Pipe()
-        self._process = _CONTEXT.Process(target=_main, args=(theirs, load, dict(os.environ)), daemon=True)
+        self._connection, child_connection = _CONTEXT.Pipe()
+        self._process = _CONTEXT.Process(target=_main, args=(child_connection, load, dict(os.environ)), daemon=True)
         self._process.start()
-        theirs.close()  # so that the connection closes when the worker dies
+        child_connection.close()  # so that the connection closes when the worker dies
 
     @classmethod
     def preload(cls) -> None:

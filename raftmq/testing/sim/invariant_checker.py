@@ -140,23 +140,23 @@ class Checker:
             self._compare(sight, before)
         sight.shown = shown
         history = self.histories.of(replica.id)
-        known = len(history.chains)
+        chain_count = len(history.chains)
         history.note(sight.commit, lambda index: self._entry(sight, index))
         self._sights[key] = sight
         self._count(sight, before)
         for invariant in self._asked["saw"]:
             invariant.saw(sight)
         sight.before = None  # one step back is enough
-        if known <= sight.commit:
-            self._check_committed(sight, known)
+        if chain_count <= sight.commit:
+            self._check_committed(sight, chain_count)
 
     def _look_at_removed(self, sight: ReplicaObservation) -> None:
         """Note the entries that a replica applied in the turn that removed it. No other replica may ever apply them."""
         if sight.generation == sight.group.generation and not sight.process.node.store.has_failed:
             history = self.histories.of(sight.group_id)
-            known = len(history.chains)
+            chain_count = len(history.chains)
             history.note(sight.group.machine.applied_index, lambda index: self._entry(sight, index))
-            self._check_committed(sight, known)
+            self._check_committed(sight, chain_count)
 
     def _check_committed(self, sight: ReplicaObservation, first: int) -> None:
         if isinstance(sight.group.machine, PartitionMachine):

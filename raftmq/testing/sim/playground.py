@@ -60,7 +60,9 @@ class Cluster:
     def _is_formed(self) -> bool:
         count = len(self._cluster.nodes)
         assemblies = self._cluster.assemblies
-        return len(assemblies) == count and all(len(each.controller.image.nodes) == count for each in assemblies)
+        return len(assemblies) == count and all(
+            len(node_core.controller.image.nodes) == count for node_core in assemblies
+        )
 
     # -- your code ---------------------------------------------------------------------------------------------------
 
@@ -107,14 +109,14 @@ class Cluster:
 
     def leader(self, topic: str = "", partition: int = 0) -> int:
         """Wait for a leader of the partition, or of the controller if no topic is given, and return its node id."""
-        found: list[int] = []
+        leaders: list[int] = []
 
         def led() -> bool:
-            found[:] = [number for number in self._cluster.nodes if self._leads(number, topic, partition)]
-            return len(found) == 1
+            leaders[:] = [number for number in self._cluster.nodes if self._leads(number, topic, partition)]
+            return len(leaders) == 1
 
         self.until(led)
-        return found[0]
+        return leaders[0]
 
     def _leads(self, number: int, topic: str, partition: int) -> bool:
         process = self._cluster.nodes[number].process

@@ -157,17 +157,17 @@ class Summary:
         }
 
     @classmethod
-    def from_json(cls, found: dict[str, Any]) -> Summary:
+    def from_json(cls, document: dict[str, Any]) -> Summary:
         """Parse the contents of a results file. See ``Results``."""
         return cls(
-            source=found["source"],
-            clean={seed for first, last in found["clean_seeds"] for seed in range(first, last + 1)},
-            events=found["events"],
-            virtual_ms=round(found["virtual_seconds"] * 1000),
-            cpu_s=found["cpu_seconds"],
-            faults=Counter(found["faults"]),
-            states=Counter(found["states"]),
-            failures={failure["seed"]: failure["error"] for failure in found["failed"]},
+            source=document["source"],
+            clean={seed for first, last in document["clean_seeds"] for seed in range(first, last + 1)},
+            events=document["events"],
+            virtual_ms=round(document["virtual_seconds"] * 1000),
+            cpu_s=document["cpu_seconds"],
+            faults=Counter(document["faults"]),
+            states=Counter(document["states"]),
+            failures={failure["seed"]: failure["error"] for failure in document["failed"]},
         )
 
 
@@ -230,9 +230,9 @@ class Results:
     def read(self) -> Summary:
         """Return the results for this version of the code, which are empty if the file is for another version."""
         if self._file.exists():
-            found = json.loads(self._file.read_text(encoding="utf-8"))
-            if found.get("source") == self._source:
-                return Summary.from_json(found)
+            document = json.loads(self._file.read_text(encoding="utf-8"))
+            if document.get("source") == self._source:
+                return Summary.from_json(document)
         return Summary(self._source)
 
     def add(self, result: Result, seconds: float) -> None:
@@ -303,12 +303,12 @@ def shrink(
         for start in range(0, len(faults), size):
             fewer = faults[:start] + faults[start + size :]
             candidate = _with(seed, fewer)
-            found = run_plan(candidate)
+            candidate_result = run_plan(candidate)
             runs += 1
-            if not found.passed:
+            if not candidate_result.passed:
                 plan = candidate
                 faults = fewer
-                result = found
+                result = candidate_result
                 pieces = max(2, pieces - 1)
                 progress(len(faults), runs)
                 break

@@ -118,8 +118,8 @@ def finish(simulation: Simulation) -> Result:
     try:
         with _quiet_clients():
             simulation.run()
-    except (Failure, AssertionError, StorageError) as found:
-        error, details = _describe(found, simulation)
+    except (Failure, AssertionError, StorageError) as failure:
+        error, details = _describe(failure, simulation)
     cluster = simulation.cluster
     states = cluster.checker.states + cluster.checker.oracle.counts
     states += cluster.network.transfers + cluster.network.stream_receives + cluster.network.path_changes
@@ -146,8 +146,8 @@ def finish(simulation: Simulation) -> Result:
     return result
 
 
-def _describe(found: BaseException, simulation: Simulation) -> tuple[str, str]:
-    cause = found.__cause__ if isinstance(found, Failure) and found.__cause__ is not None else found
+def _describe(failure: BaseException, simulation: Simulation) -> tuple[str, str]:
+    cause = failure.__cause__ if isinstance(failure, Failure) and failure.__cause__ is not None else failure
     text = str(cause) or type(cause).__name__
     if isinstance(cause, AssertionError) and not isinstance(cause, Violated):
         # A property violation is more informative than the error that ended the run.

@@ -37,9 +37,9 @@ def acknowledged_by(request: object) -> tuple[EventKind, list[Span]]:
             return "acknowledged", _spans_of(request.topic, request.group, request.acks)
         case groups_pb2.CommitOffsetsRequest():
             return "committed", [
-                Span(one.topic, one.partition, one.offset - 1, one.offset, group=request.group)
-                for one in request.offsets
-                if one.offset
+                Span(commit.topic, commit.partition, commit.offset - 1, commit.offset, group=request.group)
+                for commit in request.offsets
+                if commit.offset
             ]
         case _:
             return "acknowledged", []
@@ -53,8 +53,15 @@ def delivered_by(source: Source, response: object) -> list[Span]:
             return delivered_by(source, response.messages)
         case queue_pb2.ReceiveResponse():
             return [
-                Span(topic, one.partition, one.offset, one.offset + 1, text_of(one.record.key, one.record.value), group)
-                for one in response.messages
+                Span(
+                    topic,
+                    message.partition,
+                    message.offset,
+                    message.offset + 1,
+                    text_of(message.record.key, message.record.value),
+                    group,
+                )
+                for message in response.messages
             ]
         case groups_pb2.PollResponse() if response.records:
             at = response.next
@@ -76,7 +83,7 @@ def amqp_spans(queue: Queue, messages: Sequence[Message]) -> list[Span]:
     if not topic:
         return []
     spans = _spans_of(topic, declarations.GROUP, [message.token for message in messages])
-    return [span._replace(text=text_of(None, one.body)) for span, one in zip(spans, messages, strict=True)]
+    return [span._replace(text=text_of(None, message.body)) for span, message in zip(spans, messages, strict=True)]
 
 
 def _spans_of(topic: str, group: str, tokens: Sequence[bytes]) -> list[Span]:

@@ -48,8 +48,8 @@ class ProgressWatcher:
 
     async def is_drained(self) -> bool:
         """Read all counts now, and return whether there is no backlog."""
-        found = await asyncio.gather(*map(self._record, self._readers))
-        return all(counts is not None and not counts["backlog"] for counts in found)
+        results = await asyncio.gather(*map(self._record, self._readers))
+        return all(counts is not None and not counts["backlog"] for counts in results)
 
     async def _poll(self, source: str) -> None:
         while True:

@@ -58,21 +58,23 @@ async def describe(
     `names` has the application's instances by process id. The calls of other processes are ignored.
     """
     lives = []
-    for consumer, own, own_kills in _by_consumer(events, kills, names):
-        if not (found := suspects(own, own_kills)):
+    for consumer, consumer_events, own_kills in _by_consumer(events, kills, names):
+        if not (suspect_positions := suspects(consumer_events, own_kills)):
             continue
-        known = {Position(event.topic, event.partition, event.first): event.text for event in own if event.text}
-        wanted = found if complaint else found[:1]
-        texts = {position: known[position] for position in wanted if position in known}
-        texts |= await _read(client, [position for position in wanted if position not in known])
+        known_texts = {
+            Position(event.topic, event.partition, event.first): event.text for event in consumer_events if event.text
+        }
+        wanted = suspect_positions if complaint else suspect_positions[:1]
+        texts = {position: known_texts[position] for position in wanted if position in known_texts}
+        texts |= await _read(client, [position for position in wanted if position not in known_texts])
         named = named_in(complaint, texts)
-        position = named or found[0]
+        position = named or suspect_positions[0]
         which = "a message that the check names" if named else "a message that may be affected"
         content = f", {texts[position][:SHOWN_MAX]!r}" if position in texts else ""
         where = f"({position.topic}/{position.partition}, offset {position.offset}{content}) in {consumer}"
-        life = Life(f"The life of {which} {where}:", steps(position, own, own_kills, names))
+        life = Life(f"The life of {which} {where}:", steps(position, consumer_events, own_kills, names))
         # Every group may have had the named message shortly before a kill, but usually only one has mishandled it.
-        if not complaint or named in suspects(own, ()):
+        if not complaint or named in suspects(consumer_events, ()):
             return life
         lives.append((named is None, life))
     return min(lives, key=itemgetter(0))[1] if lives else None
@@ -94,11 +96,11 @@ def _by_consumer(
     for command, event in calls:
         for group in [event.group] if event.group else sorted(commits_in[command]) or [command]:
             by_group[group].append(event)
-    found = []
-    for group, own in by_group.items():
-        instances = {names[event.pid] for event in own}
-        found.append((group, own, [kill for kill in kills if instances & set(kill.processes.split(", "))]))
-    return sorted(found, key=lambda part: (not any(event.fired for event in part[1]), not part[2]))
+    consumers = []
+    for group, group_events in by_group.items():
+        instances = {names[event.pid] for event in group_events}
+        consumers.append((group, group_events, [kill for kill in kills if instances & set(kill.processes.split(", "))]))
+    return sorted(consumers, key=lambda part: (not any(event.fired for event in part[1]), not part[2]))
 
 
 async def _read(client: Client, positions: Sequence[Position]) -> dict[Position, str]:
@@ -131,15 +133,19 @@ def suspects(events: Sequence[MessageEvent], kills: Sequence[Kill]) -> list[Posi
         elif event.kind == "committed" and event.fired != "acknowledging":
             committed[event.topic, event.partition] = max(event.end, committed[event.topic, event.partition])
     ordered = sorted(events, key=lambda event: event.time_ns)
-    deliveries = Counter(one for event in ordered if event.kind == "delivered" for one in positions(event))
+    deliveries = Counter(position for event in ordered if event.kind == "delivered" for position in positions(event))
     recent = [event for event in ordered if any(0 <= kill.time_ns - event.time_ns < RECENT_NS for kill in kills)]
-    found = [
-        *(one for one in deliveries if one not in acknowledged and one.offset >= committed[one[:2]]),
-        *(one for event in ordered if event.fired for one in positions(event)),
-        *(one for one, count in deliveries.items() if count > 1),
-        *(one for event in reversed(recent) for one in positions(event)),
+    candidates = [
+        *(
+            position
+            for position in deliveries
+            if position not in acknowledged and position.offset >= committed[position[:2]]
+        ),
+        *(position for event in ordered if event.fired for position in positions(event)),
+        *(position for position, count in deliveries.items() if count > 1),
+        *(position for event in reversed(recent) for position in positions(event)),
     ]
-    return list(dict.fromkeys(found))[:SUSPECTS_MAX]
+    return list(dict.fromkeys(candidates))[:SUSPECTS_MAX]
 
 
 def named_in(output: str, texts: Mapping[Position, str]) -> Position | None:
@@ -148,8 +154,10 @@ def named_in(output: str, texts: Mapping[Position, str]) -> Position | None:
     A word is distinctive if only one of the messages has it.
     """
     words = {position: set(_WORD.findall(text)) for position, text in texts.items()}
-    counts = Counter(word for found in words.values() for word in found)
-    owners = {word: position for position, found in words.items() for word in found if counts[word] == 1}
+    counts = Counter(word for position_words in words.values() for word in position_words)
+    owners = {
+        word: position for position, position_words in words.items() for word in position_words if counts[word] == 1
+    }
     return next((owners[word] for word in _WORD.findall(output) if word in owners), None)
 
 
@@ -157,7 +165,7 @@ def steps(
     position: Position, events: Sequence[MessageEvent], kills: Sequence[Kill], names: Mapping[int, str]
 ) -> list[tuple[int, str]]:
     """Return the deliveries and acknowledgements of a message and the kills among them, with their times."""
-    found: list[tuple[int, str]] = []
+    steps: list[tuple[int, str]] = []
     deliveries = 0
     is_done = False
     for event in sorted(events, key=lambda event: event.time_ns):
@@ -179,15 +187,15 @@ def steps(
             )
             if event.fired:
                 text += "; it was stopped at once" + ("" if is_done else ", and this was lost")
-        found.append((event.time_ns, text))
-    if not found:
+        steps.append((event.time_ns, text))
+    if not steps:
         return []
-    begin = found[0][0]
-    end = found[-1][0]
+    begin = steps[0][0]
+    end = steps[-1][0]
     during = [kill for kill in kills if begin <= kill.time_ns <= end]
     after = [kill for kill in kills if kill.time_ns > end and (not is_done or kill.time_ns < end + RECENT_NS)]
-    found += [(kill.time_ns, f"{kill.processes} killed") for kill in [*during, *after[:1]]]
-    found.sort()
-    if len(found) > STEPS_MAX:
-        found[STEPS_MAX - 2 : -1] = [(found[STEPS_MAX - 2][0], f"{len(found) - STEPS_MAX + 1} more events")]
-    return [*found, (found[-1][0], "never delivered again" if is_done else "never acknowledged")]
+    steps += [(kill.time_ns, f"{kill.processes} killed") for kill in [*during, *after[:1]]]
+    steps.sort()
+    if len(steps) > STEPS_MAX:
+        steps[STEPS_MAX - 2 : -1] = [(steps[STEPS_MAX - 2][0], f"{len(steps) - STEPS_MAX + 1} more events")]
+    return [*steps, (steps[-1][0], "never delivered again" if is_done else "never acknowledged")]

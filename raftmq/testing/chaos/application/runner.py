@@ -58,19 +58,19 @@ class Application:
         """Held by the fault that uses the trigger, until it is healed."""
         self._progress = ProgressWatcher(plan, client, recorder)
         self._tasks: list[asyncio.Task[None]] = []
-        own = folder.resolve() / "application"
-        (own / "state").mkdir(parents=True)
+        directory = folder.resolve() / "application"
+        (directory / "state").mkdir(parents=True)
         variables = {
             **os.environ,
             # The user's programs come first. `raftmq` is still found if its installation is not activated.
             "PATH": os.pathsep.join([os.environ.get("PATH", os.defpath), str(Path(sys.executable).parent)]),
             "RAFTMQ_CHAOS_PYTHON": sys.executable,
             "PYTHONUNBUFFERED": "1",
-            "RAFTMQ_CHAOS_DIR": str(own / "state"),
+            "RAFTMQ_CHAOS_DIR": str(directory / "state"),
             **topology.client_environment,
         }
         variables |= {name: Template(value).safe_substitute(variables) for name, value in plan.env.items()}
-        self._environment = Environment(Path(plan.directory), variables, own, recorder)
+        self._environment = Environment(Path(plan.directory), variables, directory, recorder)
         self.instances = {
             process.name: [
                 _Instance(f"{process.name}.{number + 1}", arguments_of(process.command), self._environment)
@@ -87,14 +87,19 @@ class Application:
     @property
     def names(self) -> dict[int, str]:
         """The name of the instance behind each process id that the application has had."""
-        return {pid: one.name for instances in self.instances.values() for one in instances for pid in one.pids}
+        return {
+            pid: instance.name
+            for instances in self.instances.values()
+            for instance in instances
+            for pid in instance.pids
+        }
 
     def aims(self, trigger: triggers.Trigger, process: str | None) -> list[triggers.Aim]:
         """Return the aims within `trigger` that the command `process`, or else each consumer, has reached so far."""
         consumers = [plan.name for plan in self._plan.processes if plan.role == "consumer"]
         commands = {pid: command_of(name) for pid, name in self.names.items()}
-        found = replace(trigger, pids=[*commands]).aims(self.triggers.events(), commands)
-        return [aim for name in ([process] if process else consumers) for aim in found if aim.process == name]
+        trigger_aims = replace(trigger, pids=[*commands]).aims(self.triggers.events(), commands)
+        return [aim for name in ([process] if process else consumers) for aim in trigger_aims if aim.process == name]
 
     def seem_detached(self) -> list[ApplicationProcess]:
         """Return the consumers whose command has received nothing while a client outside all commands has. Their work
@@ -183,9 +188,11 @@ class Application:
         }
         for queue in self._plan.queues:
             commands[queue.title] = {command for *address, command in calls if tuple(address) == queue.address}
-        for source, found in commands.items():
-            if found:
-                processes = [one.name for command in sorted(found) for one in self.instances[command]]
+        for source, source_commands in commands.items():
+            if source_commands:
+                processes = [
+                    instance.name for command in sorted(source_commands) for instance in self.instances[command]
+                ]
                 self._recorder.write("consumers", source=source, processes=processes)
 
     def _processes(self) -> list[ApplicationProcess]:
@@ -202,7 +209,9 @@ class Application:
                 raise result
 
     def _with_role(self, role: str) -> list[ApplicationProcess]:
-        return [one for plan in self._plan.processes if plan.role == role for one in self.instances[plan.name]]
+        return [
+            instance for plan in self._plan.processes if plan.role == role for instance in self.instances[plan.name]
+        ]
 
     async def _stop(self, role: str) -> None:
         await asyncio.gather(*(process.stop() for process in self._with_role(role)))

@@ -129,8 +129,8 @@ def trace_deliveries(tracer: Tracer) -> None:
     async def around_kafka_fetch(request: KafkaFetch, *arguments: Any) -> Any:
         response = await kafka_fetch(request, *arguments)
         if (client := request._session.activity) is not None:
-            found = request._records.items()
-            spans = [Span(at.topic, at.index, at.fetch_offset, read.next_offset) for at, read in found]
+            reads = request._records.items()
+            spans = [Span(at.topic, at.index, at.fetch_offset, read.next_offset) for at, read in reads]
             tracer.observe(client, "delivered", [span for span in spans if span.first < span.end])
         return response
 
@@ -199,7 +199,7 @@ def trace_amqp_channels(tracer: Tracer) -> None:
         if settlement is Settlement.ACK:
             settled = list(settled)
             runs = groupby(settled, itemgetter(0))
-            spans = [span for queue, run in runs for span in amqp_spans(queue, [one[2] for one in run])]
+            spans = [span for queue, run in runs for span in amqp_spans(queue, [item[2] for item in run])]
             if trigger := tracer.observe(channel.connection.activity, "acknowledged", spans):
                 tracer.files.finish()
                 if trigger.moment == "acknowledging":

@@ -85,11 +85,15 @@ class Trigger:
 
     def aims(self, events: Iterable[MessageEvent], commands: Mapping[int, str]) -> list[Aim]:
         """Return the distinct aims of the matching events. `commands` has the command of each process id."""
-        found = {
-            Aim(commands[one.pid], one.topic if one.group and one.kind != "committed" else self.topic, one.group)
-            for one in filter(self.matches, events)
+        aims = {
+            Aim(
+                commands[event.pid],
+                event.topic if event.group and event.kind != "committed" else self.topic,
+                event.group,
+            )
+            for event in filter(self.matches, events)
         }
-        return sorted(found, key=str)
+        return sorted(aims, key=str)
 
 
 class TriggerFiles:

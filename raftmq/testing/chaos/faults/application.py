@@ -90,7 +90,7 @@ class StrikeApplicationFault(ClientProcessFault[StrikeApplication]):
     @property
     def _candidates(self) -> list[ApplicationProcess]:
         instances = self._application.instances
-        return [one for name in instances if self.plan.process in (None, name) for one in instances[name]]
+        return [instance for name in instances if self.plan.process in (None, name) for instance in instances[name]]
 
     @property
     def _running(self) -> list[ApplicationProcess]:

@@ -65,7 +65,8 @@ class BurstFault(Fault[Burst]):
         ports = {entry.id: entry.client_port for entry in self.arena.topology.config.nodes}
         # A node forwards the requests for a partition that it does not lead.
         queues = [
-            Queue(BURST_TOPIC, one.partition, Address(HOST, ports[one.leader or one.replicas[0]])) for one in partitions
+            Queue(BURST_TOPIC, partition.partition, Address(HOST, ports[partition.leader or partition.replicas[0]]))
+            for partition in partitions
         ]
         self._process = await asyncio.to_thread(LoadProcess, Flood(queues, self.plan.in_flight))
         await self._process.ready()

@@ -56,7 +56,7 @@ class SlowConsumersFault(Fault[SlowConsumers]):
         begun = await asyncio.gather(
             *(_subscribe_and_stall(channel, next(chosen)) for channel in self._channels), return_exceptions=True
         )
-        self._begun = [one for one in begun if isinstance(one, _Subscribed)]
+        self._begun = [client for client in begun if isinstance(client, _Subscribed)]
         self.proof.evidence["began"] = len(self._begun)
         if not self._begun:
             raise NotAsPlanned(f"none of the slow consumers could subscribe: {begun[0]!r}")
@@ -64,9 +64,9 @@ class SlowConsumersFault(Fault[SlowConsumers]):
     async def heal(self) -> None:
         if self._channels:
             ends = {bounds.partition: bounds.high_watermark for bounds in await self.arena.admin.list_offsets(TOPIC)}
-            behind = [ends[one.partition] - one.next_offset for one in self._begun]
+            behind = [ends[client.partition] - client.next_offset for client in self._begun]
             self.proof.evidence["records_not_taken_each"] = [min(behind, default=0), max(behind, default=0)]
-            self.proof.evidence["ended_by_the_node"] = sum(one.call.done() for one in self._begun)
+            self.proof.evidence["ended_by_the_node"] = sum(client.call.done() for client in self._begun)
             self.proof.fired = bool(behind) and min(behind) > 0
         for channel in self._channels:
             await channel.close(grace=None)

@@ -47,10 +47,10 @@ class TwinFault(Fault[Twin]):
         self._directory.mkdir(exist_ok=True)
         config = self.arena.topology.config
         nodes = tuple(
-            each.model_copy(update={"bind": TWIN_HOST, "data": self._directory.resolve() / "data"})
-            if each.id == node
-            else each
-            for each in config.nodes
+            entry.model_copy(update={"bind": TWIN_HOST, "data": self._directory.resolve() / "data"})
+            if entry.id == node
+            else entry
+            for entry in config.nodes
         )
         file = self._directory / "cluster.yml"
         file.write_text(dump(config.model_copy(update={"nodes": nodes})))

@@ -85,8 +85,8 @@ def _fill(path: Path) -> bool:
 
 
 def _free_bytes(beside: Path) -> int:
-    there = os.statvfs(beside.parent)
-    return there.f_bavail * there.f_frsize
+    stats = os.statvfs(beside.parent)
+    return stats.f_bavail * stats.f_frsize
 
 
 def _fill_up_to(path: Path, left: int) -> bool:
@@ -120,7 +120,7 @@ class PowerCutFault(Mounted[PowerCut]):
             await asyncio.to_thread(disk_mounts.restore_power, self.arena.data_directory(node))
             lost[str(node)] = await asyncio.to_thread(_surviving_markers, self.arena.data_directory(node))
         self.proof.evidence["files_after"] = lost
-        self.proof.fired = bool(lost) and all(found == [SYNCED] for found in lost.values())
+        self.proof.fired = bool(lost) and all(markers == [SYNCED] for markers in lost.values())
         await self.start_ended()
 
 
@@ -136,14 +136,14 @@ def _write_markers(directories: Sequence[Path]) -> None:
 def _surviving_markers(directory: Path) -> list[str]:
     """Return which of the synced and the unsynced marker file survived the power cut. Both are then removed, because a
     node rejects unknown files in its data directory."""
-    found = []
+    markers = []
     for name in (SYNCED, UNSYNCED):
         path = directory / name
         if path.exists():
             if path.stat().st_size:
-                found.append(name)
+                markers.append(name)
             path.unlink()
-    return found
+    return markers
 
 
 class DamageFault(Fault[Damage]):
@@ -273,10 +273,10 @@ def _flip_any(directory: Path, rng: Random) -> str:
 
 def _choose(directory: Path, kind: str) -> Path:
     """Return the largest file of a kind. Raises NotAsPlanned if there is none."""
-    found = [p for p in directory.rglob(_PATTERNS[kind]) if p.is_file() and (p.stat().st_size or kind == "current")]
-    if not found:
+    paths = [p for p in directory.rglob(_PATTERNS[kind]) if p.is_file() and (p.stat().st_size or kind == "current")]
+    if not paths:
         raise NotAsPlanned(f"{directory.name} has no {kind} file to damage")
-    return max(sorted(found), key=lambda path: path.stat().st_size)
+    return max(sorted(paths), key=lambda path: path.stat().st_size)
 
 
 def _damage(path: Path, what: str) -> dict[str, int]:

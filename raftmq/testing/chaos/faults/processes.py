@@ -149,8 +149,8 @@ def handed_over(log: str) -> tuple[int, int]:
     """
     leads: set[str] = set()
     led: set[str] | None = None
-    for said, group in _SAID.findall(log):
-        match said:
+    for event, group in _SAID.findall(log):
+        match event:
             case "starting":
                 leads = set()
                 led = None
@@ -235,8 +235,8 @@ class StarveFault(Fault[Starve]):
         for hog in self._hogs:
             hog.kill()
             await asyncio.to_thread(hog.wait)
-        said = {str(node): round(share, 2) for node, share in shares.items()}
-        self.proof.evidence |= {"seconds": round(lasted, 1), "share_of_time_stalled": said}
+        stalled_shares = {str(node): round(share, 2) for node, share in shares.items()}
+        self.proof.evidence |= {"seconds": round(lasted, 1), "share_of_time_stalled": stalled_shares}
         enough = bool(shares) and min(stalled_s.values()) >= LEAST_SECONDS
         self.proof.fired = enough and min(shares.values()) >= LEAST_SHARE
 

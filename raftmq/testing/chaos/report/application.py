@@ -18,11 +18,11 @@ TOOLTIP_LINES = 5
 
 def progress(history: History, step_us: int) -> list[charts.Bucket]:
     """Return the number of messages that the application processed in each time step."""
-    found = [charts.Bucket() for _ in range(history.end // step_us + 1)]
+    buckets = [charts.Bucket() for _ in range(history.end // step_us + 1)]
     for samples in history.progress.values():
         for before, after in pairwise(samples):
-            found[after.time // step_us].acknowledged += max(0, after.processed - before.processed)
-    return found
+            buckets[after.time // step_us].acknowledged += max(0, after.processed - before.processed)
+    return buckets
 
 
 def output_lanes(axis: charts.Axis, history: History) -> str:
@@ -74,7 +74,7 @@ def timeline(history: History) -> str:
 def _resumption(history: History, healed: int) -> str:
     """Describe how long the slowest queue or consumer group took to resume after a fault."""
     times = [resumed_at(samples, healed) for samples in history.progress.values()]
-    known = [time for time in times if time is not None]
-    if len(known) < len(times):
+    resumed = [time for time in times if time is not None]
+    if len(resumed) < len(times):
         return " (processing did not resume)"
-    return f" (processing resumed {(max(known) - healed) / 1e6:.1f} s later)" if known else ""
+    return f" (processing resumed {(max(resumed) - healed) / 1e6:.1f} s later)" if resumed else ""

@@ -44,12 +44,12 @@ class Span(NamedTuple):
 
 def buckets(history: History, step_us: int) -> list[Bucket]:
     """Return one bucket per time step of the run."""
-    found = [Bucket() for _ in range(history.end // step_us + 1)]
+    buckets = [Bucket() for _ in range(history.end // step_us + 1)]
     sends = history.sends
     for invoked, returned, outcome in zip(sends.invoked, sends.returned, sends.outcome, strict=True):
         if returned == NEVER:
             continue
-        bucket = found[returned // step_us]
+        bucket = buckets[returned // step_us]
         if outcome == Outcome.OK:
             bucket.acknowledged += 1
             bucket.latencies_ms.append((returned - invoked) / 1000)
@@ -57,7 +57,7 @@ def buckets(history: History, step_us: int) -> list[Bucket]:
             bucket.failed += 1
         else:
             bucket.unknown += 1
-    return found
+    return buckets
 
 
 def leadership(history: History) -> dict[str, list[Span]]:
@@ -87,8 +87,8 @@ def _close(spans: dict[str, list[Span]], present: dict[str, Span], partition: st
 
 def unavailable(history: History) -> dict[str, list[Span]]:
     """Return each partition's periods without an acknowledgement while a send was pending."""
-    found = availability.outages(history, GAP_US)
-    return {history.name(partition): [Span(*outage) for outage in spans] for partition, spans in found.items()}
+    outages = availability.outages(history, GAP_US)
+    return {history.name(partition): [Span(*outage) for outage in spans] for partition, spans in outages.items()}
 
 
 # -- drawing -----------------------------------------------------------------------------------------------------------

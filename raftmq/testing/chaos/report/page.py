@@ -105,7 +105,7 @@ def _charts(events: History) -> str:
     if any(map(charts.silences, leaders.values())):
         node_key += '<i class="unheard" style="background:var(--ink)"></i>pale: the leader did not respond'
     longest = max((gap.end - gap.begin for spans in gaps.values() for gap in spans), default=0)
-    said = f"longest: {longest / 1e6:.1f} s" if longest else "did not occur"
+    caption = f"longest: {longest / 1e6:.1f} s" if longest else "did not occur"
     sections = []
     if len(events.sends):
         sections += [
@@ -116,7 +116,7 @@ def _charts(events: History) -> str:
             _key(("--n1", "median"), ("--n2", "99th percentile"), ("--fault", "fault")),
             _card(charts.latency(axis, slices, step, windows)),
         ]
-        node_key += f'<i style="background:var(--bad)"></i>no acknowledgement for 1 s or more ({said})'
+        node_key += f'<i style="background:var(--bad)"></i>no acknowledgement for 1 s or more ({caption})'
     if events.progress:
         wide = max(step, PROGRESS_STEP_US)
         sections += [

@@ -42,37 +42,37 @@ def render(verdict: Verdict, folder: Path) -> RenderableType:
 
 def sentences(figures: dict[str, Any]) -> list[str]:
     """Describe a run's statistics in sentences. Runs recorded by an earlier version may lack some statistics."""
-    said = []
+    lines = []
     if figures["sent"]:
-        said.append(
+        lines.append(
             f"Clients sent {figures['sent']:,} records: {figures['acknowledged']:,} were acknowledged, "
             f"{figures['failed']:,} failed, and {figures['unknown']:,} had an unknown outcome. "
             f"Consumers received {figures['polled']:,}."
         )
-    said += _rates(figures.get("rates", {}))
+    lines += _rates(figures.get("rates", {}))
     if (outage := figures.get("unavailable_in_faults_s")) is not None:
-        said.append(f"During the faults, no partition went over {outage:g} s without an acknowledgement.")
+        lines.append(f"During the faults, no partition went over {outage:g} s without an acknowledgement.")
         if (whole := figures.get("unavailable_s", 0)) > outage:
-            said.append(f"Counting the time outside the faults too, the longest such wait was {whole:g} s.")
+            lines.append(f"Counting the time outside the faults too, the longest such wait was {whole:g} s.")
     if waits := figures.get("waits"):
         longest = waits[0]
-        said.append(
+        lines.append(
             f"The longest wait during a fault was {longest['waited_s']:g} s: {longest['client']} waited "
             f"{longest['purpose']} from {longest['began_s']:g} s on."
         )
     if elections := figures.get("elections"):
         counts = elections.values()
         most = f", at most {max(counts)} in one partition" if any(counts) else ""
-        said.append(f"From the first fault on, the nodes' terms show {_counted(sum(counts), 'election')}{most}.")
+        lines.append(f"From the first fault on, the nodes' terms show {_counted(sum(counts), 'election')}{most}.")
     for name, what in (("leader_after_heal_s", "a leader"), ("acknowledged_after_heal_s", "acknowledged a record")):
         if name in figures and figures[name] is None:
-            said.append(f"After the last fault, not every partition had {what} by the end of the run.")
+            lines.append(f"After the last fault, not every partition had {what} by the end of the run.")
         elif name in figures:
-            said.append(f"After the last fault, every partition had {what} within {figures[name]:.1f} s.")
+            lines.append(f"After the last fault, every partition had {what} within {figures[name]:.1f} s.")
     if (before := figures.get("p99_before_ms")) is not None:
         back = figures["p99_back_after_s"]
         limit = f"{figures.get('p99_limit_ms', 2 * before):,g} ms"
-        said.append(
+        lines.append(
             f"The p99 latency was {before:,g} ms without faults, and "
             + (
                 f"stayed above {limit}."
@@ -81,47 +81,47 @@ def sentences(figures: dict[str, Any]) -> list[str]:
             )
         )
     for source, counts in figures.get("application", {}).items():
-        said += _application(source, counts)
+        lines += _application(source, counts)
     if "restore_points" in (storage := figures.get("storage", {})):
-        said.append(
+        lines.append(
             f"Each node began with at least {storage['filled_bytes'] / 1e6:,.0f} MB, and {storage['bulk_records']:,} "
             f"bulk records were acknowledged. The backup took {_counted(storage['restore_points'], 'restore point')} "
             f"after the upgrade, and tiered topics had {sum(storage['tiered_bytes']) / 1e6:,.0f} MB in the bucket."
         )
     if storage.get("joined_late"):
-        said.append("Tiered storage, the backup and the mirror only joined after the last upgrade.")
+        lines.append("Tiered storage, the backup and the mirror only joined after the last upgrade.")
     if stalled := figures.get("stalled_s"):
-        said.append(
+        lines.append(
             f"A lack of free cores on this machine delayed a node or the experiment for {stalled:g} s of "
             f"{figures['seconds']:g} s."
         )
-    return said
+    return lines
 
 
 def _rates(rates: dict[str, dict[str, Any]]) -> list[str]:
     """Describe each measured rate, and the fixed rates together."""
-    said = []
+    lines = []
     measured = sum("capacities" in rate for rate in rates.values())
     for name, rate in rates.items():
         if "capacities" in rate:
             which = f" from the experiment's {name}" if measured > 1 else ""
             capacities = ", then ".join(f"{capacity:,}" for capacity in rate["capacities"])
             load = "At full load" if rate["multiple"] == 1 else f"At {rate['multiple']:g} times that"
-            said.append(
+            lines.append(
                 f"The nodes could carry {capacities} records/s{which}. {load}, they "
                 f"acknowledged {rate['reached']:,.0f} records/s, and {rate['without_faults']:,.0f} between faults."
                 + (" The producers skipped the records for which they had no room." if rate["multiple"] > 1 else "")
             )
     if fixed := [rate for rate in rates.values() if "capacities" not in rate]:
         planned, reached = (sum(rate[key] for rate in fixed) for key in ("planned", "reached"))
-        said.append(f"The workloads with a fixed rate reached {reached:,.0f} of {planned:,.0f} records/s.")
-    return said
+        lines.append(f"The workloads with a fixed rate reached {reached:,.0f} of {planned:,.0f} records/s.")
+    return lines
 
 
 def _application(source: str, counts: dict[str, Any]) -> list[str]:
-    said = []
+    lines = []
     if source.startswith("queue "):
-        said.append(
+        lines.append(
             f"In {source}, the application acknowledged {_counted(counts['acknowledged'], 'message')}, and left "
             f"{_counted(counts.get('dead_letters', 0), 'dead letter')}. Messages were redelivered after "
             f"{_counted(counts['expired_leases'], 'expired lease')} and "
@@ -129,14 +129,14 @@ def _application(source: str, counts: dict[str, Any]) -> list[str]:
         )
     delays = counts["resumed_after_s"] if counts.get("processed", True) else []
     if None in delays:
-        said.append(f"Processing of {source} did not resume after a fault.")
+        lines.append(f"Processing of {source} did not resume after a fault.")
     elif delays:
-        said.append(f"After the end of each fault, processing of {source} resumed within {max(delays):g} s.")
+        lines.append(f"After the end of each fault, processing of {source} resumed within {max(delays):g} s.")
         if (unobserved_s := counts.get("unobserved_s", 0)) >= UNOBSERVED_S:
-            said.append(f"It may have been sooner, because its counts could not be read for {unobserved_s:g} s.")
+            lines.append(f"It may have been sooner, because its counts could not be read for {unobserved_s:g} s.")
     if takeover := counts.get("takeover"):
-        said.append(takeover)
-    return said
+        lines.append(takeover)
+    return lines
 
 
 def _counted(count: int, noun: str) -> str:
@@ -175,5 +175,7 @@ def _properties(verdict: Verdict) -> Table:
             table.add_row(judged.name, word, f"{judged.examined:,}", Text("\n".join(judged.evidence[:EVIDENCE_SHOWN])))
     if merged:
         note = Text("raftmq's own guarantees, which the report lists", style="dim")
-        table.add_row("the broker", Text("holds", style="green"), f"{sum(one.examined for one in merged):,}", note)
+        table.add_row(
+            "the broker", Text("holds", style="green"), f"{sum(result.examined for result in merged):,}", note
+        )
     return table

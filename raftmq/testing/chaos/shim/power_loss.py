@@ -90,12 +90,12 @@ class Synced:
 
         A truncated last record is ignored, because its write never happened.
         """
-        found: dict[int, list[_Kept]] = defaultdict(list)
+        kept: dict[int, list[_Kept]] = defaultdict(list)
         content = self._undo.read_bytes() if self._undo.exists() else b""
         at = 0
         while at + _ROW.size <= len(content):
             inode, syncs, offset, count = _ROW.unpack_from(content, at)
             at += _ROW.size + count
             if at <= len(content):
-                found[inode].append(_Kept(syncs, offset, content[at - count : at]))
-        return found
+                kept[inode].append(_Kept(syncs, offset, content[at - count : at]))
+        return kept

@@ -131,13 +131,13 @@ def worker(plan: WorkloadPlan, load: Load, number: int, seed: int, position: int
 
 def process_names(plans: Sequence[WorkloadPlan]) -> list[str]:
     """Return the names of all workers that run in separate processes."""
-    found: list[str] = []
+    names: list[str] = []
     for number, plan in enumerate(plans):
         match plan:
             case ConsumerGroup(processes=True):
-                found += group.names(plan, number)
+                names += group.names(plan, number)
             case WorkQueue(processes=True):
-                found += work_queue.names(plan, number)
+                names += work_queue.names(plan, number)
             case _:
                 pass
-    return found
+    return names

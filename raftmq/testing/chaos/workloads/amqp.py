@@ -196,10 +196,14 @@ class _Publisher(_Program):
         recorder = self.load.recorder
 
         def confirmed(frame: Any) -> None:
-            told = frame.method
-            tags = [tag for tag in unconfirmed if tag <= told.delivery_tag] if told.multiple else [told.delivery_tag]
+            confirmation = frame.method
+            tags = (
+                [tag for tag in unconfirmed if tag <= confirmation.delivery_tag]
+                if confirmation.multiple
+                else [confirmation.delivery_tag]
+            )
             for tag in tags:
-                if told.NAME == "Basic.Ack":
+                if confirmation.NAME == "Basic.Ack":
                     recorder.settle("send", unconfirmed.pop(tag), "ok", offset=-1)
                 else:
                     recorder.settle("send", unconfirmed.pop(tag), "info", error="NACK")
@@ -241,7 +245,7 @@ class _Consumer(_Program):
             await asyncio.sleep(TICK_S if load.stopping.is_set() else HOLD_S)
             line.check()
             is_last = asyncio.get_running_loop().time() > ends
-            said, held[:] = self._settle(line, held), []
+            operations, held[:] = self._settle(line, held), []
             outcome = "info"
             try:
                 # It also asks if it has settled nothing, which tells an empty queue from one that is out of reach.
@@ -249,10 +253,10 @@ class _Consumer(_Program):
                     await (line.close() if is_last else self._declare(line))
                 outcome = "ok"
             finally:
-                for op in said:
+                for op in operations:
                     load.recorder.settle("verdict", op, outcome)
 
-    def _take(self, held: list[_Held], told: Any, properties: Any, body: bytes) -> None:
+    def _take(self, held: list[_Held], delivery: Any, properties: Any, body: bytes) -> None:
         recorder = self.load.recorder
         value = decode(body)
         attempt = (properties.headers or {}).get("x-delivery-count", 0) + 1
@@ -260,18 +264,18 @@ class _Consumer(_Program):
         about = {"queue": GROUP, "client": self.name, "partition": partition, "offset": value, "lease": attempt}
         recorder.counts["deliver ok"] += 1
         recorder.write("deliver", **about, attempt=attempt, failures=0, value=value, key="", left=0)
-        held.append((told.delivery_tag, about))
+        held.append((delivery.delivery_tag, about))
 
     def _settle(self, line: _Connection, held: Sequence[_Held]) -> list[int]:
         """Acknowledge or requeue the messages, and return the history's operation numbers for the acknowledgements.
 
         For a requeued message, the only guarantee is that it is redelivered.
         """
-        said = []
+        operations = []
         for tag, about in held:
             if self.rng.random() < PUT_BACK and not self.load.stopping.is_set():
                 line.channel.basic_nack(tag, requeue=True)
             else:
-                said.append(self.load.recorder.invoke("verdict", **about, verdict="ack", results=[]))
+                operations.append(self.load.recorder.invoke("verdict", **about, verdict="ack", results=[]))
                 line.channel.basic_ack(tag)
-        return said
+        return operations

@@ -60,9 +60,9 @@ class Keys:
     async def _compare(self, client: Client) -> None:
         """Read the compacted topic, and record an error if any key is missing, unexpected or has a stale value."""
         async with client.table(self._topic) as table:
-            found = dict(table)
-        wrong = [key for key, values in self._possible.items() if found.get(key) not in values]
-        wrong += sorted(found.keys() - self._possible.keys())
+            values_by_key = dict(table)
+        wrong = [key for key, values in self._possible.items() if values_by_key.get(key) not in values]
+        wrong += sorted(values_by_key.keys() - self._possible.keys())
         if wrong or not self._possible:
             text = f"{self._topic}: {len(wrong)} of {len(self._possible)} keys do not have their newest value: "
             self._load.recorder.write("amiss", message=text + ", ".join(key.decode() for key in wrong[:5]))

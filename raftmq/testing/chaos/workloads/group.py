@@ -75,16 +75,19 @@ class CommittedOffsets:
 
     async def _ask(self, client: Client, timeout_ms: int) -> None:
         with suppress(RaftmqError), self.load.operation("committed", group=self.name) as answer:
-            found: Mapping[Partition, CommittedOffset] = {}
+            committed_offsets: Mapping[Partition, CommittedOffset] = {}
             with suppress(UnknownGroup):
-                found = await client.groups.committed(self.name, timeout_ms=timeout_ms)
-            offsets = {self.load.partition_name(number): committed.offset for (_, number), committed in found.items()}
+                committed_offsets = await client.groups.committed(self.name, timeout_ms=timeout_ms)
+            offsets = {
+                self.load.partition_name(number): committed.offset
+                for (_, number), committed in committed_offsets.items()
+            }
             answer |= {"group": self.name, "offsets": offsets}
 
     async def _backlog(self, client: Client) -> int:
         """Return the consumer group's lag, based on its committed offsets. Raises RaftmqError."""
         committed = await client.groups.committed(self.name)
-        offsets = {partition: found.offset for (_, partition), found in committed.items()}
+        offsets = {partition: commit.offset for (_, partition), commit in committed.items()}
         return await lag_of(client, self.load.topic, offsets)
 
     async def _read_out(self, client: Client) -> None:

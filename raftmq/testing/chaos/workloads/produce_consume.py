@@ -202,8 +202,8 @@ async def ask_latest(plan: AskLatest, load: Load) -> None:
     async with load.client() as client:
         while await load.pause(plan.every_ms / 1000):
             with suppress(RaftmqError), load.operation("latest") as answer:
-                found = await client.list_offsets(load.topic, timeout_ms=LATEST_TIMEOUT_MS)
-                bounds = {load.partition_name(b.partition): (b.log_start_offset, b.high_watermark) for b in found}
+                offsets = await client.list_offsets(load.topic, timeout_ms=LATEST_TIMEOUT_MS)
+                bounds = {load.partition_name(b.partition): (b.log_start_offset, b.high_watermark) for b in offsets}
                 answer["bounds"] = bounds
 
 

@@ -207,13 +207,13 @@ class _Worker(_Program):
             attributes = message["Attributes"]
             lease, offset, _ = unpack_token(base64.b64decode(handle)[-_TOKEN_BYTES:])
             about = {"queue": GROUP, "client": self.name, "partition": partition, "offset": offset, "lease": lease}
-            told = {
+            details = {
                 "attempt": int(attributes["ApproximateReceiveCount"]),
                 "failures": 0,
                 "value": decode(message["Body"].encode()),
                 "key": attributes.get("MessageGroupId", ""),
             }
-            messages.append(_Message(handle, about, told, until))
+            messages.append(_Message(handle, about, details, until))
         return messages
 
     async def _work(self, messages: Sequence[_Message]) -> None:
@@ -299,7 +299,8 @@ class _Worker(_Program):
 
     async def _give_up(self, unseen: Sequence[_Message]) -> None:
         entries = [
-            {"Id": str(at), "ReceiptHandle": one.handle, "VisibilityTimeout": 0} for at, one in enumerate(unseen)
+            {"Id": str(at), "ReceiptHandle": message.handle, "VisibilityTimeout": 0}
+            for at, message in enumerate(unseen)
         ]
         with suppress(_Failed):
             if entries:

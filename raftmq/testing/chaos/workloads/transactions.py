@@ -94,18 +94,18 @@ class TransactionLoop:
         """Record the outcome of the transaction, which is also that of its records."""
         recorder = self.load.recorder
         load = self.load
-        for one in sent:
+        for send in sent:
             if outcome == "ok":
-                receipt = one.receipt.result()
+                receipt = send.receipt.result()
                 offset = -1 if receipt.offset is None else receipt.offset
-                recorder.settle("send", one.op, "ok", offset=offset, epoch=receipt.batch.leader_epoch)
+                recorder.settle("send", send.op, "ok", offset=offset, epoch=receipt.batch.leader_epoch)
             else:
-                recorder.settle("send", one.op, outcome, error=reason)
+                recorder.settle("send", send.op, outcome, error=reason)
         recorder.write(
             "transaction",
             type=outcome,
             name=f"{self.name} {self.number}",
             partitions=[load.partition_name(partition) for partition in range(load.partitions)],
-            stored=[one.value for one in sent if one.is_stored],
-            in_doubt=[one.value for one in sent if not one.is_stored],
+            stored=[send.value for send in sent if send.is_stored],
+            in_doubt=[send.value for send in sent if not send.is_stored],
         )

@@ -248,8 +248,8 @@ class _Worker(ErraticWorker):
         # A repeated acknowledgement has a new result, and only one of the two may be published.
         results = [recorder.new_value()] if publishes else []
         alone = {} if alone_ms is None else {"alone": 1000 * alone_ms}
-        said = self.load.operation("verdict", **self._about(message), verdict=kind, results=results, **alone)
-        with suppress(RaftmqError), said as answer:
+        operation = self.load.operation("verdict", **self._about(message), verdict=kind, results=results, **alone)
+        with suppress(RaftmqError), operation as answer:
             if results:
                 await self._hand_over(message, results)
             else:

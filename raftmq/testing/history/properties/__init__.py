@@ -119,16 +119,16 @@ NAMES: tuple[str, ...] = tuple(map(_name, _PROPERTIES))
 
 def promised(bounds: Bounds) -> dict[str, str]:
     """Return the properties for which an experiment sets a bound, each with the bound in words."""
-    found: dict[str, str] = {}
+    promises: dict[str, str] = {}
     times = (("most", bounds.unavailable_s_max), ("least", bounds.unavailable_s_min))
     if allowed := [f"at {word} {bound:g} s" for word, bound in times if bound is not None]:
-        found["availability"] = ", ".join(allowed)
+        promises["availability"] = ", ".join(allowed)
     if bounds.elections_max is not None:
-        found["elections"] = f"at most {bounds.elections_max}"
+        promises["elections"] = f"at most {bounds.elections_max}"
     for name, limit in (("client-progress", bounds.client_wait), ("application-progress", bounds.application_wait)):
         if limit is not None:
-            found[name] = f"at most {limit.seconds:g} s"
-    return found
+            promises[name] = f"at most {limit.seconds:g} s"
+    return promises
 
 
 def all_checks(bounds: Bounds) -> tuple[Check, ...]:

@@ -13,54 +13,54 @@ from raftmq.testing.history.properties.recovery_limits import Bounds, judge_time
 
 def application_runs(history: History) -> Findings:
     """No process of the application crashes, unless the experiment allows it to be restarted."""
-    found = Findings()
+    findings = Findings()
     for event in history.process_events:
-        found.examined += event.event == "started"
+        findings.examined += event.event == "started"
         if event.event == "crashed":
-            found.add(f"{event.process} exited with status {event.status} at {seconds(event.time)}{_output(event)}")
-    return found
+            findings.add(f"{event.process} exited with status {event.status} at {seconds(event.time)}{_output(event)}")
+    return findings
 
 
 def application_queues(history: History) -> Findings:
     """Every message in the application's queues is acknowledged or dead-lettered by the end."""
-    found = Findings()
-    for source, last in _final(history, found, "queue "):
+    findings = Findings()
+    for source, last in _final(history, findings, "queue "):
         if last.backlog:
-            found.add(f"{source}: {last.backlog:,} messages were neither acknowledged nor dead-lettered")
+            findings.add(f"{source}: {last.backlog:,} messages were neither acknowledged nor dead-lettered")
         if last.discarded:
-            found.add(f"{source}: {last.discarded:,} messages were discarded without an acknowledgement")
-    return found
+            findings.add(f"{source}: {last.discarded:,} messages were discarded without an acknowledgement")
+    return findings
 
 
 def application_groups(history: History) -> Findings:
     """The application's consumer groups have committed all records by the end."""
-    found = Findings()
-    for source, last in _final(history, found, "group "):
+    findings = Findings()
+    for source, last in _final(history, findings, "group "):
         if last.backlog:
-            found.add(f"{source} has a lag of {last.backlog:,} records")
-    return found
+            findings.add(f"{source} has a lag of {last.backlog:,} records")
+    return findings
 
 
-def _final(history: History, found: Findings, kind: str) -> list[tuple[str, Progress]]:
-    """Return the last progress sample of each queue or consumer group, and add its messages to ``found.examined``."""
+def _final(history: History, findings: Findings, kind: str) -> list[tuple[str, Progress]]:
+    """Return the last progress sample of each queue or group, and add its messages to ``findings.examined``."""
     final = [(source, samples[-1]) for source, samples in history.progress.items() if source.startswith(kind)]
     for source, last in final:
-        found.examined += last.done + last.backlog
+        findings.examined += last.done + last.backlog
         if history.is_drained is False and not any(samples[-1].backlog for samples in history.progress.values()):
-            found.unclear.append(f"the final counts could not be read; those of {source} may be out of date")
+            findings.unclear.append(f"the final counts could not be read; those of {source} may be out of date")
     return final
 
 
 def application_resumes(history: History, bounds: Bounds) -> Findings:
     """After each fault, the application processes messages again, or has no backlog, within the stated time."""
-    found = Findings()
+    findings = Findings()
     for _, healed in history.fault_spans:
         for source, samples in history.progress.items() if healed != NEVER else ():
-            found.examined += 1
+            findings.examined += 1
             resumed = resumed_at(samples, healed)
             if resumed is None:
                 violation = f"{source} made no progress after the fault that ended at {seconds(healed)}"
-                judge_time(history, found, violation, healed, history.end, 0)
+                judge_time(history, findings, violation, healed, history.end, 0)
             elif _unexcused_s(history, source, healed, resumed) > bounds.resume_s:
                 violation = (
                     f"{source} made progress {(resumed - healed) / 1e6:.1f} s after the fault that ended at "
@@ -68,16 +68,18 @@ def application_resumes(history: History, bounds: Bounds) -> Findings:
                 )
                 if note := takeover(history, source):
                     violation += f". {note}"
-                judge_time(history, found, violation, healed, resumed, bounds.resume_s)
+                judge_time(history, findings, violation, healed, resumed, bounds.resume_s)
     last_fault = max((injected for injected, _ in history.fault_spans), default=None)
     if last_fault is not None and history.progress and not _has_processed_since(history, last_fault):
-        found.unclear.append("no message was processed after the last fault began, so an empty backlog proves nothing")
-    return found
+        findings.unclear.append(
+            "no message was processed after the last fault began, so an empty backlog proves nothing"
+        )
+    return findings
 
 
 def _has_processed_since(history: History, since: int) -> bool:
     return any(
-        samples[-1].processed > max((one.processed for one in samples if one.time <= since), default=0)
+        samples[-1].processed > max((sample.processed for sample in samples if sample.time <= since), default=0)
         for samples in history.progress.values()
     )
 
@@ -121,7 +123,7 @@ def resumed_at(samples: Sequence[Progress], since: int) -> int | None:
     """
     first = bisect_left(samples, since, key=lambda sample: sample.time)
     later = samples[first:]
-    return next((one.time for one in later if not one.backlog or one.processed > later[0].processed), None)
+    return next((sample.time for sample in later if not sample.backlog or sample.processed > later[0].processed), None)
 
 
 def unobserved_s(samples: Sequence[Progress], since: int, until: int) -> float:
@@ -132,13 +134,13 @@ def unobserved_s(samples: Sequence[Progress], since: int, until: int) -> float:
 
 def application_check(history: History) -> Findings:
     """The application's own check command exits with status 0."""
-    found = Findings()
+    findings = Findings()
     for event in history.process_events:
         if event.event == "checked":
-            found.examined += 1
+            findings.examined += 1
             if event.status:
-                found.add(f"the check exited with status {event.status}{_output(event)}")
-    return found
+                findings.add(f"the check exited with status {event.status}{_output(event)}")
+    return findings
 
 
 def _output(event: ProcessEvent) -> str:

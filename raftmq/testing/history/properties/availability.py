@@ -33,7 +33,7 @@ def availability(history: History, bounds: Bounds) -> Findings:
     If the experiment also sets a minimum, because no node may acknowledge during its faults, each partition is
     unavailable for at least that long.
     """
-    found = Findings()
+    findings = Findings()
     most = bounds.unavailable_s_max
     least = bounds.unavailable_s_min
     if most is not None and all(end - begin <= most * 1e6 for begin, end in history.fault_spans):
@@ -41,12 +41,12 @@ def availability(history: History, bounds: Bounds) -> Findings:
     for partition, outage in longest_in_faults(history).items():
         name = history.name(partition)
         when = f"from {seconds(outage.begin)} to {seconds(outage.end)}"
-        found.examined += (most is not None) + (least is not None)
+        findings.examined += (most is not None) + (least is not None)
         if most is not None and outage.seconds > most:
             violation = (
                 f"{name}: no acknowledgement {when} ({outage.seconds:.1f} s) during a fault; the limit is {most:g} s"
             )
-            judge_time(history, found, violation, outage.begin, outage.end, most)
+            judge_time(history, findings, violation, outage.begin, outage.end, most)
         if least is not None and outage.seconds < least:
             violation = (
                 f"{name}: the longest outage during the faults lasted {outage.seconds:.1f} s, but the experiment "
@@ -54,14 +54,14 @@ def availability(history: History, bounds: Bounds) -> Findings:
             )
             # If the machine stalled, a fault may have begun late, and was shorter then.
             stalled = history.stalled_s(history.fault_spans[0][0], history.fault_spans[-1][1])
-            (found.add if outage.seconds + STALLS_COUNT * stalled < least else found.unclear.append)(violation)
-    return found
+            (findings.add if outage.seconds + STALLS_COUNT * stalled < least else findings.unclear.append)(violation)
+    return findings
 
 
 def longest_in_faults(history: History) -> dict[int, Outage]:
     """Return the longest outage during faults, for each partition that had records to acknowledge."""
     spans = history.fault_spans
-    found = {}
+    longest = {}
     if not spans:
         return {}
     for partition, all_outages in outages(history).items():
@@ -71,8 +71,8 @@ def longest_in_faults(history: History) -> dict[int, Outage]:
             for begin, end in spans
             if outage.begin < end and begin < outage.end
         )
-        found[partition] = max(within, key=lambda outage: outage.seconds, default=Outage(spans[0][0], spans[0][0]))
-    return found
+        longest[partition] = max(within, key=lambda outage: outage.seconds, default=Outage(spans[0][0], spans[0][0]))
+    return longest
 
 
 def outages(history: History, shortest_us: int = SHORTEST_US) -> dict[int, list[Outage]]:

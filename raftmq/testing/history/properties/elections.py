@@ -33,12 +33,12 @@ def elections(history: History, bounds: Bounds) -> Findings:
 
     Every term that a leader logs or reports counts as one election, and so does every earlier term without a winner.
     """
-    found = Findings()
+    findings = Findings()
     most = bounds.elections_max
     if most is None:
-        return found
+        return findings
     for partition, elections in in_faults(history).items():
-        found.examined += 1
+        findings.examined += 1
         count = sum(election.terms for election in elections)
         if count <= most:
             continue
@@ -46,12 +46,12 @@ def elections(history: History, bounds: Bounds) -> Findings:
         times = ", ".join(seconds(election.time) for election in elections[:5])
         violation = f"{name}: {count} elections during the faults, at {times}; the limit is {most}"
         if sum(election.terms for election in elections if not _is_excused(history, election)) > most:
-            found.add(violation)
+            findings.add(violation)
         else:
-            found.unclear.append(
+            findings.unclear.append(
                 f"{violation}, but this machine stalled before the elections, so the result is inconclusive"
             )
-    return found
+    return findings
 
 
 def _is_excused(history: History, election: Election) -> bool:
@@ -75,19 +75,21 @@ def since_first_fault(history: History, end: int = NEVER) -> dict[str, list[Elec
     begin = history.fault_spans[0][0]
     terms: dict[tuple[str, int], tuple[int, int]] = {}
     """For each partition and group: the newest term, and when a node last reported it."""
-    found: dict[str, list[Election]] = {}
+    by_partition: dict[str, list[Election]] = {}
     for time, partition, group, term in _reported_terms(history):
         if time > end:
             break
-        known, reported = terms.get((partition, group), (0, 0))
+        known_term, reported = terms.get((partition, group), (0, 0))
         if time < begin:
-            found.setdefault(partition, [])
-        elif known and term > known:
-            terms_used = term - known if term - known < TERMS_SPARE else 1  # A disk that lost its history skips terms.
-            found.setdefault(partition, []).append(Election(reported, time, terms_used))
-        if term >= known:
+            by_partition.setdefault(partition, [])
+        elif known_term and term > known_term:
+            terms_used = (
+                term - known_term if term - known_term < TERMS_SPARE else 1
+            )  # A disk that lost its history skips terms.
+            by_partition.setdefault(partition, []).append(Election(reported, time, terms_used))
+        if term >= known_term:
             terms[partition, group] = term, time
-    return dict(sorted(found.items()))
+    return dict(sorted(by_partition.items()))
 
 
 def _reported_terms(history: History) -> Iterator[tuple[int, str, int, int]]:

@@ -50,7 +50,7 @@ def group_offsets(history: History) -> Findings:
     before the read. It returns nothing only if nothing was accepted. Reads are compared with commits by time alone,
     which is weaker than a linearizability search but sufficient for offsets that only grow.
     """
-    found = Findings()
+    findings = Findings()
     for group, partition in _partitions(history):
         by_offset: dict[int, list[Commit]] = {}
         for commit in group.commits_of(partition, Outcome.OK, Outcome.INFO):
@@ -59,19 +59,19 @@ def group_offsets(history: History) -> Findings:
         accepted = group.commits_of(partition, Outcome.OK)
         before = _highest_before([read.invoked for read, _ in reads], accepted, attrgetter("offset"))
         for (read, offset), highest in zip(reads, before, strict=True):
-            found.examined += 1
+            findings.examined += 1
             answer = f"{group.name}, {partition}: a read of the committed offset at {seconds(read.invoked)} returned"
             if offset == NOTHING:
                 if highest is not None:
-                    found.add(f"{answer} nothing, although offset {highest.offset} had been committed")
+                    findings.add(f"{answer} nothing, although offset {highest.offset} had been committed")
             elif not any(commit.invoked < read.returned for commit in by_offset.get(offset, [])):
-                found.add(f"{answer} {offset}, which was never committed")
+                findings.add(f"{answer} {offset}, which was never committed")
             elif highest is not None and offset < highest.offset:
-                found.add(
+                findings.add(
                     f"{answer} {offset}, although offset {highest.offset} had been committed at "
                     f"{seconds(highest.returned)}"
                 )
-    return found
+    return findings
 
 
 def group_progress(history: History) -> Findings:
@@ -80,7 +80,7 @@ def group_progress(history: History) -> Findings:
     Every offset that is read or accepted is at least as high as those read or accepted before the request. Concurrent
     commits may take effect in any order, and later requests are compared with the highest of them.
     """
-    found = Findings()
+    findings = Findings()
     for group, partition in _partitions(history):
         facts = [_Fact(read.invoked, read.returned, offset, "read") for read, offset in group.reads_of(partition)]
         accepted = group.commits_of(partition, Outcome.OK)
@@ -88,13 +88,13 @@ def group_progress(history: History) -> Findings:
         facts.sort()
         before = _highest_before([fact.invoked for fact in facts], facts, attrgetter("offset"))
         for fact, highest in zip(facts, before, strict=True):
-            found.examined += 1
+            findings.examined += 1
             if highest is not None and fact.offset < highest.offset:
-                found.add(
+                findings.add(
                     f"{group.name}, {partition}: offset {fact.offset} was {fact.how} at {seconds(fact.invoked)}, after "
                     f"offset {highest.offset} was {highest.how} at {seconds(highest.returned)}"
                 )
-    return found
+    return findings
 
 
 def group_fencing(history: History) -> Findings:
@@ -105,20 +105,20 @@ def group_fencing(history: History) -> Findings:
     (KIP-447, KIP-848: member epochs). Exceptions: a member that learns of its assignment late, under an older epoch
     than the commit's, has not taken the partition over; a non-member may commit while the group is empty.
     """
-    found = Findings()
+    findings = Findings()
     for group, partition in _partitions(history):
-        _by_owner(group, partition, found)
-        _by_epoch(group, partition, found)
-    return found
+        _by_owner(group, partition, findings)
+        _by_epoch(group, partition, findings)
+    return findings
 
 
-def _by_owner(group: Group, partition: str, found: Findings) -> None:
+def _by_owner(group: Group, partition: str, findings: Findings) -> None:
     owned = group.owners_of(partition)
     position = 0
     for commit in group.commits_of(partition, Outcome.OK, Outcome.FAIL):
         while position < len(owned) and owned[position].time < commit.invoked:
             position += 1
-        found.examined += 1
+        findings.examined += 1
         if commit.outcome != Outcome.OK or not commit.member:
             continue
         violation = (
@@ -126,18 +126,18 @@ def _by_owner(group: Group, partition: str, found: Findings) -> None:
         )
         if not position:
             if commit.begins is False:
-                found.add(f"{violation}, before the partition was assigned to any member")
+                findings.add(f"{violation}, before the partition was assigned to any member")
         elif (owner := owned[position - 1]).member != commit.member and owner.epoch >= commit.epoch:
-            found.add(f"{violation}, although {owner.member} had owned the partition since {seconds(owner.time)}")
+            findings.add(f"{violation}, although {owner.member} had owned the partition since {seconds(owner.time)}")
 
 
-def _by_epoch(group: Group, partition: str, found: Findings) -> None:
+def _by_epoch(group: Group, partition: str, findings: Findings) -> None:
     accepted = [commit for commit in group.commits_of(partition, Outcome.OK) if commit.member]
     before = _highest_before([commit.invoked for commit in accepted], accepted, attrgetter("epoch"))
     for commit, newest in zip(accepted, before, strict=True):
-        found.examined += 1
+        findings.examined += 1
         if newest is not None and commit.epoch < newest.epoch and commit.member != newest.member:
-            found.add(
+            findings.add(
                 f"{group.name}, {partition}: {commit.member} committed offset {commit.offset} in epoch {commit.epoch} "
                 f"at {seconds(commit.invoked)}, after {newest.member} had committed in epoch {newest.epoch}"
             )
@@ -151,15 +151,15 @@ def group_owners(history: History) -> Findings:
     session valid for longer than its coordinator does; a process that joins with an instance id replaces the previous
     holder before that one can know.
     """
-    found = Findings()
+    findings = Findings()
     for group, partition in _partitions(history):
         owned = [ownership for ownership in group.owned if ownership.partition == partition]
         by_epoch: dict[int, Ownership] = {}
         for ownership in owned:
-            found.examined += 1
+            findings.examined += 1
             other = by_epoch.setdefault(ownership.epoch, ownership)
             if other.member != ownership.member:
-                found.add(
+                findings.add(
                     f"{group.name}, {partition}: {other.member} and {ownership.member} both own the partition in epoch "
                     f"{ownership.epoch}"
                 )
@@ -170,15 +170,15 @@ def group_owners(history: History) -> Findings:
                 continue
             while position < len(owners) and owners[position].time <= given.time:
                 position += 1
-            found.examined += 1
+            findings.examined += 1
             owner = owners[position - 1] if position else None
             if owner is None or owner.member != given.member:
                 since = f"; {owner.member} had owned it since {seconds(owner.time)}" if owner else ""
-                found.add(
+                findings.add(
                     f"{group.name}, {partition}: {given.member} received records at {seconds(given.time)} without "
                     f"owning the partition{since}"
                 )
-    return found
+    return findings
 
 
 def group_delivered(history: History) -> Findings:
@@ -187,21 +187,21 @@ def group_delivered(history: History) -> Findings:
     Every record from the group's starting offset up to the offset of a commit request was processed by a member before
     that request. A group that commits before processing has the opposite guarantee: no record is delivered twice.
     """
-    found = Findings()
+    findings = Findings()
     starts = {history.name(partition): log.start for partition, log in history.final.items()}
     gaps = {history.name(number): _gaps(log) for number, log in history.final.items() if number in history.sparse}
     for name, offsets in history.given_up.items():
         gaps[name] = {offset: offset + 1 for offset in offsets} | gaps.get(name, {})
     for group in history.groups.values():
         if group.at_most_once:
-            _given_once(group, found)
+            _given_once(group, findings)
         for partition in group.partitions:
             commits = [commit for commit in group.commits if commit.partition == partition]
             # If records were removed, and the history does not contain the group's first offset, the group may have
             # begun at a later offset than 0.
             if starts.get(partition, 0) == 0 or any(commit.begins for commit in commits):
-                _committed(group, partition, gaps.get(partition, {}), found)
-    return found
+                _committed(group, partition, gaps.get(partition, {}), findings)
+    return findings
 
 
 def _gaps(log: FinalLog) -> dict[int, int]:
@@ -210,21 +210,21 @@ def _gaps(log: FinalLog) -> dict[int, int]:
     return {before + 1: after for before, after in pairwise(offsets) if after > before + 1}
 
 
-def _given_once(group: Group, found: Findings) -> None:
+def _given_once(group: Group, findings: Findings) -> None:
     members: dict[tuple[str, int], str] = {}
     for given in group.given:
         for offset in range(given.offset, given.next_offset):
-            found.examined += 1
+            findings.examined += 1
             if (given.partition, offset) in members:
                 before = members[given.partition, offset]
-                found.add(
+                findings.add(
                     f"{group.name}, {given.partition}: offset {offset} was delivered to {given.member} at "
                     f"{seconds(given.time)}, after it was delivered to {before}"
                 )
             members[given.partition, offset] = given.member
 
 
-def _committed(group: Group, partition: str, gaps: dict[int, int], found: Findings) -> None:
+def _committed(group: Group, partition: str, gaps: dict[int, int], findings: Findings) -> None:
     processed = [records for records in group.processed if records.partition == partition]
     commits = sorted(
         (commit for commit in group.commits if commit.partition == partition), key=lambda commit: commit.invoked
@@ -242,12 +242,16 @@ def _committed(group: Group, partition: str, gaps: dict[int, int], found: Findin
             records = processed[position]
             ahead[records.offset] = max(ahead.get(records.offset, 0), records.next_offset)
             position += 1
-        found.examined += 1
+        findings.examined += 1
         if commit.begins:
             if position:
-                found.add(f"{violation} as the group's starting offset, after the group had already processed records")
+                findings.add(
+                    f"{violation} as the group's starting offset, after the group had already processed records"
+                )
             if commit.begins_at_most is not None and commit.offset > commit.begins_at_most:
-                found.add(f"{violation} as the group's starting offset, which must be at most {commit.begins_at_most}")
+                findings.add(
+                    f"{violation} as the group's starting offset, which must be at most {commit.begins_at_most}"
+                )
             reached = commit.offset
             continue
         for offset in sorted(ahead):
@@ -255,4 +259,4 @@ def _committed(group: Group, partition: str, gaps: dict[int, int], found: Findin
                 break
             reached = max(reached, ahead.pop(offset))
         if commit.offset > reached and not group.at_most_once:
-            found.add(f"{violation}, but offset {reached} was not processed")
+            findings.add(f"{violation}, but offset {reached} was not processed")

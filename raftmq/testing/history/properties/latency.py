@@ -76,7 +76,8 @@ def _baseline_span(history: History) -> tuple[int, int]:
     processes = [process for workload in history.throughput.values() for process in workload.values()]
     measured = [process.capacities for process in processes if process.capacities]
     first, last = (
-        WARM_US + max([*history.sends.invoked[:1], *(one[at].time for one in measured)], default=0) for at in (0, -1)
+        WARM_US + max([*history.sends.invoked[:1], *(series[at].time for series in measured)], default=0)
+        for at in (0, -1)
     )
     end = next((begin for begin, healed in history.fault_spans if healed > last), 0)
     return (last, end) if first < last <= end - WINDOW_US else (first, history.fault_spans[0][0])

@@ -16,10 +16,10 @@ def liveness(history: History, bounds: Bounds) -> Findings:
     such windows. If an upgrade changes the rate, the earlier one is measured again. Latency is judged only if there are
     20 records before and after.
     """
-    found = Findings()
+    findings = Findings()
     healed = healed_at(history)
     if healed is None:
-        return found
+        return findings
     served = healed
     for partition in sorted(set(history.sends.partition)):
         name = history.name(partition)
@@ -27,22 +27,22 @@ def liveness(history: History, bounds: Bounds) -> Findings:
             ("leader", first_leader(history, name, healed), bounds.leader_s),
             ("acknowledgement", first_acknowledged(history, partition, healed), bounds.acknowledged_s),
         ):
-            found.examined += 1
+            findings.examined += 1
             served = max(served, healed + round((after or 0) * 1e6))
             is_late = after is None or after > bound
             if is_late and what == "acknowledgement" and not _was_sending(history, partition, healed, bound):
-                found.unclear.append(f"{name}: no record was sent to it within {bound:.0f} s after the last fault")
+                findings.unclear.append(f"{name}: no record was sent to it within {bound:.0f} s after the last fault")
             elif after is None:
                 violation = f"{name}: no {what} after the last fault was healed, at {seconds(healed)}"
-                judge_time(history, found, violation, healed, history.end, 0)
+                judge_time(history, findings, violation, healed, history.end, 0)
             elif after > bound:
                 violation = (
                     f"{name}: the first {what} came {after:.1f} s after the last fault was healed; the limit is "
                     f"{bound:.0f} s"
                 )
-                judge_time(history, found, violation, healed, healed + round(after * 1e6), bound)
-    _judge_latency(history, found, served, bounds.latency_s)
-    return found
+                judge_time(history, findings, violation, healed, healed + round(after * 1e6), bound)
+    _judge_latency(history, findings, served, bounds.latency_s)
+    return findings
 
 
 def _was_sending(history: History, partition: int, since: int, within_s: float) -> bool:
@@ -53,7 +53,7 @@ def _was_sending(history: History, partition: int, since: int, within_s: float) 
     )
 
 
-def _judge_latency(history: History, found: Findings, served: int, bound: float) -> None:
+def _judge_latency(history: History, findings: Findings, served: int, bound: float) -> None:
     """Check the latency after the faults.
 
     `served` is the time since which every partition acknowledges records again. The check needs enough acknowledgements
@@ -65,16 +65,16 @@ def _judge_latency(history: History, found: Findings, served: int, bound: float)
     until = measured.last if measured.back is None else measured.back
     if measured.back is None and until - served <= bound * 1e6:
         if latency.p99_since_ms(history, served) > measured.limit_ms:
-            found.unclear.append("the load ended before the p99 latency had recovered; make 'settle' longer")
+            findings.unclear.append("the load ended before the p99 latency had recovered; make 'settle' longer")
         return
-    found.examined += 1
+    findings.examined += 1
     if until - served > bound * 1e6:
         violation = (
             f"all partitions acknowledged records again at {seconds(served)}, but until {seconds(until)} the p99 "
             f"latency was more than twice the {measured.before_ms:g} ms without faults; the limit for its "
             f"recovery is {bound:g} s"
         )
-        judge_time(history, found, violation, served, until, bound)
+        judge_time(history, findings, violation, served, until, bound)
 
 
 def healed_at(history: History) -> int | None:

@@ -21,30 +21,30 @@ def offset_agreement(history: History) -> Findings:
 
     The producer's receipt, all consumers and the final read agree on the record at an offset of a partition.
     """
-    found = Findings()
-    known = [_Known() for _ in history.partitions.names]
+    findings = Findings()
+    known_values = [_Known() for _ in history.partitions.names]
     for partition, log in history.final.items():
         for offset, value in zip(log.offset, log.value, strict=True):
-            known[partition].learn(offset, value)
+            known_values[partition].learn(offset, value)
     sends = history.sends
     polls = history.polls
     for partition, offset, value, outcome in zip(
         sends.partition, sends.offset, sends.value, sends.outcome, strict=True
     ):
         if outcome == Outcome.OK and offset >= 0:
-            found.examined += 1
-            if (other := known[partition].learn(offset, value)) != value:
+            findings.examined += 1
+            if (other := known_values[partition].learn(offset, value)) != value:
                 where = f"{history.name(partition)} offset {offset}"
-                found.add(
+                findings.add(
                     f"{where}: {history.value(value)} was acknowledged at this offset, but it holds "
                     f"{history.value(other)}"
                 )
     for partition, offset, value, reader in zip(polls.partition, polls.offset, polls.value, polls.reader, strict=True):
-        found.examined += 1
-        if (other := known[partition].learn(offset, value)) != value:
+        findings.examined += 1
+        if (other := known_values[partition].learn(offset, value)) != value:
             violation = f"{history.name(partition)} offset {offset}: {history.readers.names[reader]} received"
-            found.add(f"{violation} {history.value(value)}, but others saw {history.value(other)}")
-    return found
+            findings.add(f"{violation} {history.value(value)}, but others saw {history.value(other)}")
+    return findings
 
 
 class _Known:
@@ -73,7 +73,7 @@ def no_duplicate(history: History) -> Findings:
     failed with NOT_APPLIED is not stored. Exceptions: copies in a dead-letter topic, and messages sent to a
     standard SQS queue, which delivers at least once.
     """
-    found = Findings()
+    findings = Findings()
     # For each row of the sends: 0, or 1 + the offset at which the row's value was found first.
     first = array("q", bytes(8 * len(history.sends)))
     for partition, log in sorted(history.final.items()):
@@ -83,16 +83,16 @@ def no_duplicate(history: History) -> Findings:
             row = history.sent_row(value)
             if row < 0:
                 continue  # a phantom, which `no_phantom` reports
-            found.examined += 1
+            findings.examined += 1
             if first[row] and not history.may_be_duplicated(value):
                 home = history.name(history.sends.partition[row])
-                found.add(
+                findings.add(
                     f"{history.value(value)} is stored twice: at {home} offset {first[row] - 1} and at "
                     f"{history.name(partition)} offset {offset}"
                 )
             else:
                 first[row] = offset + 1
-    return found
+    return findings
 
 
 def no_lost_write(history: History, bounds: Bounds) -> Findings:
@@ -100,21 +100,21 @@ def no_lost_write(history: History, bounds: Bounds) -> Findings:
 
     At the end of the run, it is at the offset of its receipt, or retention has moved the log start past that offset.
     """
-    found = Findings()
+    findings = Findings()
     sends = history.sends
     unplaced: dict[int, int] = {}
     for row, outcome in enumerate(sends.outcome):
         log = history.final.get(sends.partition[row])
         if outcome != Outcome.OK or log is None:
             continue
-        found.examined += 1
+        findings.examined += 1
         value = sends.value[row]
         offset = sends.offset[row]
         if offset < 0:
             unplaced[value] = row
-        elif (offset >= log.start or not bounds.retention_bytes) and (there := log.at(offset)) != value:
-            instead = "nothing" if there is None else history.value(there)
-            found.add(f"{_told(history, row)} at offset {offset}, which now holds {instead}")
+        elif (offset >= log.start or not bounds.retention_bytes) and (stored := log.at(offset)) != value:
+            instead = "nothing" if stored is None else history.value(stored)
+            findings.add(f"{_told(history, row)} at offset {offset}, which now holds {instead}")
     # These records were acknowledged without an offset: duplicates so old that the partition had forgotten their
     # offsets, and records that were stored according to an error. Each must be at some offset of its partition.
     for partition, log in history.final.items() if unplaced else ():
@@ -123,8 +123,8 @@ def no_lost_write(history: History, bounds: Bounds) -> Findings:
                 del unplaced[value]
     for row in unplaced.values():
         if not (bounds.retention_bytes and history.final[sends.partition[row]].start):
-            found.add(f"{_told(history, row)} without an offset, but is not in the log")
-    return found
+            findings.add(f"{_told(history, row)} without an offset, but is not in the log")
+    return findings
 
 
 def _told(history: History, row: int) -> str:
@@ -139,9 +139,9 @@ def delivered(history: History) -> Findings:
     After the load has ended and all faults are healed, the final read has every offset up to the highest acknowledged
     one, and every consumer receives every record before the run times out.
     """
-    found = read_whole(history)
-    _consumed(history, found)
-    return found
+    findings = read_whole(history)
+    _consumed(history, findings)
+    return findings
 
 
 def read_whole(history: History) -> Findings:
@@ -149,7 +149,7 @@ def read_whole(history: History) -> Findings:
 
     Unlike the rest of `delivered`, this also holds if consumers stopped early.
     """
-    found = Findings()
+    findings = Findings()
     sends = history.sends
     ends: dict[int, int] = {}
     for partition, offset, outcome in zip(sends.partition, sends.offset, sends.outcome, strict=True):
@@ -158,19 +158,19 @@ def read_whole(history: History) -> Findings:
     for partition, end in sorted(ends.items()):
         log = history.final.get(partition)
         if log is not None and log.start < end:
-            found.examined += 1
+            findings.examined += 1
             begin = bisect_left(log.offset, log.start)
             if partition in history.sparse:  # `no_lost_write` checks each acknowledged record
                 continue
             if log.offset[begin : begin + end - log.start] != array("q", range(log.start, end)):
-                found.add(
+                findings.add(
                     f"{history.name(partition)}: offsets up to {end - 1} were acknowledged, but the final read lacks "
                     f"some of those from {log.start} on"
                 )
-    return found
+    return findings
 
 
-def _consumed(history: History, found: Findings) -> None:
+def _consumed(history: History, findings: Findings) -> None:
     polls = history.polls
     given: dict[tuple[str, int], bytearray] = {}
     for reader, partition, offset in zip(polls.reader, polls.partition, polls.offset, strict=True):
@@ -185,10 +185,10 @@ def _consumed(history: History, found: Findings) -> None:
             if partition in history.unconsumed:
                 continue
             seen = given.get((consumer, partition), bytearray(log.high_watermark))
-            found.examined += len(log.offset)
+            findings.examined += len(log.offset)
             missing = [offset for offset in log.offset if offset < len(seen) and not seen[offset]]
             if missing:
-                found.add(
+                findings.add(
                     f"{history.name(partition)}: {consumer} never received {len(missing)} of the records at offsets "
                     f"{missing[0]} to {missing[-1]}; the log ends at {log.high_watermark}"
                 )
@@ -203,29 +203,29 @@ def no_phantom(history: History) -> Findings:
     """L5. Every record that a client reads was sent to that partition by a producer before it was read, and did not
     fail with an error that says that it was not stored.
     """
-    found = Findings()
+    findings = Findings()
     polls = history.polls
     for partition, value, offset, time in zip(polls.partition, polls.value, polls.offset, polls.time, strict=True):
-        _judge(history, found, partition, value, offset, time)
+        _judge(history, findings, partition, value, offset, time)
     for partition, log in sorted(history.final.items()):
         for offset, value, _ in log.rows():
-            _judge(history, found, partition, value, offset, NEVER)
-    return found
+            _judge(history, findings, partition, value, offset, NEVER)
+    return findings
 
 
-def _judge(history: History, found: Findings, partition: int, value: int, offset: int, time: int) -> None:
-    found.examined += 1
+def _judge(history: History, findings: Findings, partition: int, value: int, offset: int, time: int) -> None:
+    findings.examined += 1
     row = history.sent_row(value)
     sends = history.sends
     where = f"{history.name(partition)} offset {offset}"
     if row < 0:
-        found.add(f"{where}: {history.value(value)} was never sent")
+        findings.add(f"{where}: {history.value(value)} was never sent")
     elif sends.partition[row] != partition and partition not in history.copies:
-        found.add(f"{where}: {history.value(value)} was sent to {history.name(sends.partition[row])}")
+        findings.add(f"{where}: {history.value(value)} was sent to {history.name(sends.partition[row])}")
     elif sends.invoked[row] > time:
-        found.add(f"{where}: {history.value(value)} was read at {seconds(time)}, before it was sent")
+        findings.add(f"{where}: {history.value(value)} was read at {seconds(time)}, before it was sent")
     elif sends.outcome[row] == Outcome.FAIL:
-        found.add(
+        findings.add(
             f"{where}: {history.value(value)} is in the log, although its producer got an error saying that it was not "
             "stored"
         )
@@ -236,25 +236,25 @@ def no_dirty_read(history: History, bounds: Bounds) -> Findings:
 
     A record that a consumer received is at the same offset at the end of the run, unless retention has removed it.
     """
-    found = Findings()
+    findings = Findings()
     polls = history.polls
     for partition, offset, value, time in zip(polls.partition, polls.offset, polls.value, polls.time, strict=True):
         log = history.final.get(partition)
         if log is None or (offset < log.start and bounds.retention_bytes):
             continue
-        found.examined += 1
-        if (there := log.at(offset)) != value:
-            instead = "nothing" if there is None else history.value(there)
-            found.add(
+        findings.examined += 1
+        if (stored := log.at(offset)) != value:
+            instead = "nothing" if stored is None else history.value(stored)
+            findings.add(
                 f"{history.name(partition)} offset {offset}: {history.value(value)} was delivered to a consumer at "
                 f"{seconds(time)}, but the offset now holds {instead}"
             )
-    return found
+    return findings
 
 
 def batch_atomicity(history: History) -> Findings:
     """L12. A batch is stored completely or not at all, with its records at consecutive offsets and in order."""
-    found = Findings()
+    findings = Findings()
     sends = history.sends
     stored = array("q", [-1]) * len(sends)
     for partition, log in history.final.items():
@@ -270,20 +270,20 @@ def batch_atomicity(history: History) -> Findings:
         while end < len(sends) and sends.op[end] == sends.op[row]:
             end += 1
         if end - row > 1 and sends.partition[row] in history.final:
-            found.examined += 1
+            findings.examined += 1
             offsets = list(stored[row:end])
             whole = offsets[0] >= 0 and offsets == list(range(offsets[0], offsets[0] + len(offsets)))
             log = history.final[sends.partition[row]]
             trimmed = log.start > 0 and all(o < log.start for o in offsets)
             if not whole and any(o >= 0 for o in offsets) and not trimmed:
-                there = sum(o >= 0 for o in offsets)
-                found.add(
+                present = sum(o >= 0 for o in offsets)
+                findings.add(
                     f"{history.name(sends.partition[row])}: a batch of {len(offsets)} records (values "
-                    f"{sends.value[row]} to {sends.value[end - 1]}) is incomplete or not contiguous: {there} are "
+                    f"{sends.value[row]} to {sends.value[end - 1]}) is incomplete or not contiguous: {present} are "
                     f"stored, at offsets {offsets}"
                 )
         row = end
-    return found
+    return findings
 
 
 TOGETHER = 100
@@ -307,7 +307,7 @@ def replicas_equal(history: History) -> Findings:
     They have the same chain hash at the same log index, and each serves the same records as the final read, up to the
     same end offset.
     """
-    found = Findings()
+    findings = Findings()
     by_partition: dict[str, list[Replica]] = {}
     for replica in history.replicas:
         by_partition.setdefault(replica.partition, []).append(replica)
@@ -315,38 +315,40 @@ def replicas_equal(history: History) -> Findings:
         name = partition or "the controller"
         first = replicas[0]
         for other in replicas[1:]:
-            found.examined += 1
+            findings.examined += 1
             if (other.log_index, other.chain) != (first.log_index, first.chain):
-                found.add(
+                findings.add(
                     f"{name}: node {first.node} has hash {first.chain} at index {first.log_index}, "
                     f"node {other.node} has {other.chain} at index {other.log_index}"
                 )
     for partition_number, log in sorted(history.final.items()):
         partition = history.name(partition_number)
-        found.examined += 1
+        findings.examined += 1
         end = log.offset[-1] + 1 if log.offset else log.start
         if end != log.high_watermark and partition_number not in history.sparse:
-            found.add(
+            findings.add(
                 f"{partition}: the final read ended at offset {end}, but the high watermark is {log.high_watermark}"
             )
         replicas = by_partition.get(partition, [])
         read = fingerprints(log.rows()) if any(replica.given is not None for replica in replicas) else {}
         for replica in replicas:
             if replica.end < end:
-                found.add(
+                findings.add(
                     f"{partition}: the log of node {replica.node} ends at offset {replica.end}, but the final read "
                     f"ended at {end}"
                 )
             if replica.given is not None:
-                _same_records(found, f"{partition}: node {replica.node}", replica.given, read, log.start)
-    return found
+                _same_records(findings, f"{partition}: node {replica.node}", replica.given, read, log.start)
+    return findings
 
 
-def _same_records(found: Findings, where: str, given: Mapping[int, str], read: Mapping[int, str], start: int) -> None:
+def _same_records(
+    findings: Findings, where: str, given: Mapping[int, str], read: Mapping[int, str], start: int
+) -> None:
     """Compare a replica's record digests with the final read, skipping blocks that begin before the log start."""
     for first in sorted(given.keys() | read.keys()):
         if first >= start:
-            found.examined += 1
+            findings.examined += 1
             if given.get(first) != read.get(first):
                 last = first + TOGETHER - 1
-                found.add(f"{where} serves records at offsets {first} to {last} that differ from the final read")
+                findings.add(f"{where} serves records at offsets {first} to {last} that differ from the final read")

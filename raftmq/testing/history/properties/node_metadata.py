@@ -13,31 +13,31 @@ def metadata_versions(history: History) -> Findings:
 
     Nodes that serve the same version serve the same metadata, and all nodes have the same version in the end.
     """
-    found = Findings()
+    findings = Findings()
     newest: dict[tuple[int, int, int], int] = {}
     first: dict[int, Metadata] = {}
     for metadata in history.metadata:
         if not metadata.version:
             continue  # a node that has just started has no metadata yet
-        found.examined += 1
+        findings.examined += 1
         before = newest.get((metadata.node, metadata.store, metadata.boot), 0)
         if metadata.version < before:
-            found.add(
+            findings.add(
                 f"node {metadata.node} served metadata version {metadata.version} at {seconds(metadata.time)}, after "
                 f"version {before}"
             )
         newest[metadata.node, metadata.store, metadata.boot] = max(before, metadata.version)
         other = first.setdefault(metadata.version, metadata)
         if (metadata.topics, metadata.nodes, metadata.digest) != (other.topics, other.nodes, other.digest):
-            found.add(
+            findings.add(
                 f"metadata version {metadata.version} differs between node {other.node} (at {seconds(other.time)}) and "
                 f"node {metadata.node} (at {seconds(metadata.time)}): {_difference(other, metadata)}"
             )
     versions = {served.node: served.version for served in history.metadata if served.is_last}
     if len(set(versions.values())) > 1:
         listed = ", ".join(f"node {node} has {version}" for node, version in sorted(versions.items()))
-        found.add(f"the nodes serve different metadata versions at the end of the run: {listed}")
-    return found
+        findings.add(f"the nodes serve different metadata versions at the end of the run: {listed}")
+    return findings
 
 
 def _difference(served: Metadata, other: Metadata) -> str:
@@ -53,51 +53,51 @@ def _difference(served: Metadata, other: Metadata) -> str:
 def assignments(history: History) -> Findings:
     """C3. Every partition is assigned to distinct nodes that the cluster knows, never to fewer than its topic asks for,
     and in the end to exactly as many."""
-    found = Findings()
+    findings = Findings()
     judged: set[tuple[int, bool]] = set()
     for served in history.metadata:
         # `metadata_versions` checks that nodes with the same version report the same metadata.
         if (served.version, served.is_last) not in judged:
             judged.add((served.version, served.is_last))
-            _assigned(found, served)
-    return found
+            _assigned(findings, served)
+    return findings
 
 
-def _assigned(found: Findings, served: Metadata) -> None:
+def _assigned(findings: Findings, served: Metadata) -> None:
     for name, topic in sorted(served.topics.items()):
         for partition, replicas in enumerate(topic.replicas):
-            found.examined += 1
+            findings.examined += 1
             where = f"{name}/{partition}, in metadata version {served.version} at {seconds(served.time)},"
             if len(set(replicas)) != len(replicas):
-                found.add(f"{where} is assigned to one node twice: {list(replicas)}")
+                findings.add(f"{where} is assigned to one node twice: {list(replicas)}")
             if unknown := [node for node in replicas if node not in served.nodes]:
-                found.add(f"{where} is assigned to unknown nodes: {unknown}")
+                findings.add(f"{where} is assigned to unknown nodes: {unknown}")
             # There may be more replicas while a replica is being replaced, or the factor is changing.
             is_exact = served.is_last or (served.is_exact and not topic.is_resized)
             if len(replicas) < topic.factor or (is_exact and len(replicas) > topic.factor):
-                found.add(f"{where} has {len(replicas)} replicas, but its replication factor is {topic.factor}")
+                findings.add(f"{where} has {len(replicas)} replicas, but its replication factor is {topic.factor}")
 
 
 def incarnations(history: History) -> Findings:
     """C6. No two processes serve with the same node id, disk and boot count, and the boot count grows on restart."""
-    found = Findings()
+    findings = Findings()
     processes: dict[tuple[int, int, int], int] = {}
     newest: dict[tuple[int, int], int] = {}
     for served in history.metadata:
-        found.examined += 1
+        findings.examined += 1
         process = processes.setdefault((served.node, served.store, served.boot), served.process)
         if process != served.process:
-            found.add(
+            findings.add(
                 f"processes {process} and {served.process} both served with boot count {served.boot} as node "
                 f"{served.node}, the latter at {seconds(served.time)}"
             )
         if served.boot < newest.get((served.node, served.store), 0):
-            found.add(
+            findings.add(
                 f"node {served.node} served with boot count {served.boot} at {seconds(served.time)}, after boot count "
                 f"{newest[served.node, served.store]}"
             )
         newest[served.node, served.store] = max(served.boot, newest.get((served.node, served.store), 0))
-    return found
+    return findings
 
 
 ALLOWED_INCREASE = {"threads": 32, "files": 48, "memory_bytes": 256 << 20}
@@ -112,7 +112,7 @@ def resources(history: History) -> Findings:
     first fault. Because they had only just started then, they may grow by 5 % plus 32 threads, 48 files or 256 MiB.
     Open files do not include RocksDB's table files, which grow with the data.
     """
-    found = Findings()
+    findings = Findings()
     first: dict[int, Resources] = {}
     for usage in history.resources:
         before = first.setdefault(usage.node, usage)
@@ -121,13 +121,13 @@ def resources(history: History) -> Findings:
         for name, more in ALLOWED_INCREASE.items():
             was = getattr(before, name)
             now = getattr(usage, name)
-            found.examined += 1
+            findings.examined += 1
             if now > 1.05 * was + more:
-                found.add(
+                findings.add(
                     f"node {usage.node}: {name.replace('_', ' ')} grew from {was:,} before the faults to {now:,} after "
                     f"them{_grown_kinds(before, usage) if name == 'files' else ''}"
                 )
-    return found
+    return findings
 
 
 def _grown_kinds(before: Resources, after: Resources) -> str:

@@ -15,7 +15,7 @@ def real_time_order(history: History) -> Findings:
 
     A record that was sent after another one was acknowledged has the higher offset, whichever producers sent them.
     """
-    found = Findings()
+    findings = Findings()
     sends = history.sends
     rows = [row for row, outcome in enumerate(sends.outcome) if outcome == Outcome.OK and sends.offset[row] >= 0]
     by_return = sorted(rows, key=sends.returned.__getitem__)
@@ -30,15 +30,15 @@ def real_time_order(history: History) -> Findings:
             done += 1
         best = highest.get(sends.partition[row])
         if best is not None:
-            found.examined += 1
+            findings.examined += 1
             if sends.offset[best] >= sends.offset[row]:
-                found.add(
+                findings.add(
                     f"{history.name(sends.partition[row])}: {history.value(sends.value[best])} was acknowledged at "
                     f"offset {sends.offset[best]} at {seconds(sends.returned[best])}, but "
                     f"{history.value(sends.value[row])}, which was sent later at {seconds(sends.invoked[row])}, got "
                     f"offset {sends.offset[row]}"
                 )
-    return found
+    return findings
 
 
 def producer_order(history: History) -> Findings:
@@ -46,16 +46,16 @@ def producer_order(history: History) -> Findings:
 
     This holds for all acknowledged records and, for an idempotent producer, also for those with an unknown outcome.
     """
-    found = Findings()
+    findings = Findings()
     sends = history.sends
     last: dict[tuple[int, int], int] = {}
     for row, outcome in enumerate(sends.outcome):
         if outcome == Outcome.OK and sends.offset[row] >= 0:
             key = (sends.client[row], sends.partition[row])
             before = last.get(key)
-            found.examined += before is not None
+            findings.examined += before is not None
             if before is not None and sends.offset[before] >= sends.offset[row]:
-                found.add(
+                findings.add(
                     f"{history.name(key[1])}: {history.value(sends.value[row])} of {history.clients.names[key[0]]} was "
                     f"acknowledged at offset {sends.offset[row]}, but {history.value(sends.value[before])}, which was "
                     f"sent before it, at offset {sends.offset[before]}"
@@ -70,16 +70,16 @@ def producer_order(history: History) -> Findings:
             if row < 0 or sends.client[row] not in history.idempotent:
                 continue
             client = sends.client[row]
-            found.examined += 1
+            findings.examined += 1
             highest = newest.get(client, -1)
             if row < highest:
-                found.add(
+                findings.add(
                     f"{history.name(sends.partition[row])} offset {offset}: {history.value(value)} of "
                     f"{history.clients.names[client]} is stored after {history.value(sends.value[highest])}, which was "
                     "sent later"
                 )
             newest[client] = max(highest, row)
-    return found
+    return findings
 
 
 def fencing(history: History) -> Findings:
@@ -87,14 +87,14 @@ def fencing(history: History) -> Findings:
 
     A zombie is rejected, and its records never follow those of its successor.
     """
-    found = Findings()
+    findings = Findings()
     if history.fences:
-        _fenced_acknowledged(history, found)
-        _fenced_stored(history, found)
-    return found
+        _fenced_acknowledged(history, findings)
+        _fenced_stored(history, findings)
+    return findings
 
 
-def _fenced_acknowledged(history: History, found: Findings) -> None:
+def _fenced_acknowledged(history: History, findings: Findings) -> None:
     """Check that no record of an old epoch is acknowledged if it was sent after the acknowledgement of a newer
     epoch."""
     sends = history.sends
@@ -111,16 +111,16 @@ def _fenced_acknowledged(history: History, found: Findings) -> None:
             newest[key] = max(newest.get(key, -1), epoch)
             done += 1
         producer, epoch = history.fences[sends.client[row]]
-        found.examined += 1
+        findings.examined += 1
         if epoch < newest.get((producer, sends.partition[row]), -1):
-            found.add(
+            findings.add(
                 f"{history.name(sends.partition[row])}: {history.value(sends.value[row])} of producer epoch {epoch} "
                 f"was acknowledged, although it was sent at {seconds(sends.invoked[row])}, after a newer epoch had "
                 "been acknowledged"
             )
 
 
-def _fenced_stored(history: History, found: Findings) -> None:
+def _fenced_stored(history: History, findings: Findings) -> None:
     """Check that a producer's epochs never decrease along the log."""
     for partition, log in sorted(history.final.items()):
         newest: dict[str, int] = {}
@@ -130,9 +130,9 @@ def _fenced_stored(history: History, found: Findings) -> None:
             if fence is None:
                 continue
             producer, epoch = fence
-            found.examined += 1
+            findings.examined += 1
             if epoch < newest.get(producer, -1):
-                found.add(
+                findings.add(
                     f"{history.name(partition)} offset {offset}: a record of producer epoch {epoch} follows one of a "
                     "newer epoch"
                 )
@@ -144,7 +144,7 @@ def poll_order(history: History) -> Findings:
 
     Within a session, offsets grow by one, none is repeated, and none that is in the log is skipped.
     """
-    found = Findings()
+    findings = Findings()
     polls = history.polls
     last = {reader: offset - 1 for reader, offset in history.positions.items()}
     for reader, partition, offset, time in zip(polls.reader, polls.partition, polls.offset, polls.time, strict=True):
@@ -152,15 +152,15 @@ def poll_order(history: History) -> Findings:
         last[reader, partition] = offset
         if before is None:
             continue
-        found.examined += 1
+        findings.examined += 1
         if offset == before + 1:
             continue
         who = f"{history.name(partition)}: {history.readers.names[reader]}, at {seconds(time)},"
         if offset <= before:
-            found.add(f"{who} received offset {offset} after offset {before}")
+            findings.add(f"{who} received offset {offset} after offset {before}")
         elif (skipped := _first_skipped(history, partition, before, offset)) is not None:
-            found.add(f"{who} received offset {offset} after offset {before}, skipping offset {skipped}")
-    return found
+            findings.add(f"{who} received offset {offset} after offset {before}, skipping offset {skipped}")
+    return findings
 
 
 def _first_skipped(history: History, partition: int, before: int, offset: int) -> int | None:
@@ -181,30 +181,30 @@ def latest_offset(history: History) -> Findings:
     response that preceded the request.
     """
     # Sweep over time, and compare each answer with the highest end that clients knew before the request.
-    found = Findings()
+    findings = Findings()
     facts = heapq.merge(_acknowledged(history), _read(history), _reported(history))
     coming = next(facts, None)
     least: dict[int, Fact] = {}
     for question in sorted(history.latest):
         while coming is not None and coming[0] < question.invoked:
-            known = least.get(coming[1])
-            if known is None or coming[2] > known[2]:
+            highest = least.get(coming[1])
+            if highest is None or coming[2] > highest[2]:
                 least[coming[1]] = coming
             coming = next(facts, None)
-        found.examined += 1
+        findings.examined += 1
         fact = least.get(question.partition) if question.least < 0 else None
         if question.high_watermark < question.least:
-            found.add(
+            findings.add(
                 f"{history.name(question.partition)}: a request for an end offset of at least {question.least} "
                 f"returned {question.high_watermark}"
             )
         if fact is not None and question.high_watermark < fact[2]:
-            found.add(
+            findings.add(
                 f"{history.name(question.partition)}: a request at {seconds(question.invoked)} returned the end offset "
                 f"{question.high_watermark}, but records before offset {fact[2]} had been {fact[3]} at "
                 f"{seconds(fact[0])}"
             )
-    return found
+    return findings
 
 
 def _acknowledged(history: History) -> Iterator[Fact]:
@@ -230,24 +230,24 @@ def epoch_order(history: History) -> Findings:
 
     No two nodes claim to lead a partition in the same epoch, and no node goes back to an earlier epoch.
     """
-    found = Findings()
-    _along_offsets(history, found)
-    _as_acknowledged(history, found)
-    _one_leader(history, found)
-    return found
+    findings = Findings()
+    _along_offsets(history, findings)
+    _as_acknowledged(history, findings)
+    _one_leader(history, findings)
+    return findings
 
 
-def _along_offsets(history: History, found: Findings) -> None:
+def _along_offsets(history: History, findings: Findings) -> None:
     for partition, log in sorted(history.final.items()):
         newest = 0
         for offset, _, epoch in log.rows():
-            found.examined += 1
+            findings.examined += 1
             if epoch < newest:
-                found.add(f"{history.name(partition)} offset {offset}: leader epoch {epoch} follows epoch {newest}")
+                findings.add(f"{history.name(partition)} offset {offset}: leader epoch {epoch} follows epoch {newest}")
             newest = max(newest, epoch)
 
 
-def _as_acknowledged(history: History, found: Findings) -> None:
+def _as_acknowledged(history: History, findings: Findings) -> None:
     sends = history.sends
     for row, outcome in enumerate(sends.outcome):
         log = history.final.get(sends.partition[row])
@@ -255,30 +255,30 @@ def _as_acknowledged(history: History, found: Findings) -> None:
             continue
         position = sends.offset[row] - log.offset[0]
         if 0 <= position < len(log.offset) and log.value[position] == sends.value[row]:
-            found.examined += 1
+            findings.examined += 1
             if log.epoch[position] != sends.epoch[row]:
-                found.add(
+                findings.add(
                     f"{history.name(sends.partition[row])} offset {sends.offset[row]}: the record was acknowledged in "
                     f"epoch {sends.epoch[row]}, but is stored with epoch {log.epoch[position]}"
                 )
 
 
-def _one_leader(history: History, found: Findings) -> None:
+def _one_leader(history: History, findings: Findings) -> None:
     # Keyed by group, not by partition: a new topic with the name of a deleted topic counts its epochs from the start.
     leaders: dict[tuple[int, int], int] = {}
     newest: dict[tuple[int, int], int] = {}
     for observation in history.observations:
         for partition, (term, _, group) in observation.leads.items():
-            found.examined += 1
+            findings.examined += 1
             other = leaders.setdefault((group, term), observation.node)
             if other != observation.node:
-                found.add(
+                findings.add(
                     f"{partition}: nodes {other} and {observation.node} were both leader in epoch {term}, the latter "
                     f"at {seconds(observation.time)}"
                 )
             before = newest.get((observation.node, group), 0)
             if term < before:
-                found.add(
+                findings.add(
                     f"{partition}: node {observation.node} was leader in epoch {term} at {seconds(observation.time)}, "
                     f"after epoch {before}"
                 )
@@ -293,7 +293,7 @@ def log_start(history: History, bounds: Bounds) -> Findings:
 
     It stays 0 in a topic that keeps everything. A read below it returns an error, and never other records.
     """
-    found = Findings()
+    findings = Findings()
     by_return = sorted(history.latest, key=lambda operation: operation.returned)
     highest: dict[int, int] = {}
     done = 0
@@ -302,30 +302,30 @@ def log_start(history: History, bounds: Bounds) -> Findings:
             earlier = by_return[done]
             highest[earlier.partition] = max(highest.get(earlier.partition, 0), earlier.log_start)
             done += 1
-        found.examined += 1
+        findings.examined += 1
         where = (
             f"{history.name(question.partition)}: a request at {seconds(question.invoked)} returned the log start "
             "offset"
         )
         if question.log_start < highest.get(question.partition, 0):
-            found.add(f"{where} {question.log_start}, but an earlier one returned {highest[question.partition]}")
+            findings.add(f"{where} {question.log_start}, but an earlier one returned {highest[question.partition]}")
         if question.log_start > question.high_watermark:
-            found.add(f"{where} {question.log_start}, which is beyond the end offset {question.high_watermark}")
+            findings.add(f"{where} {question.log_start}, which is beyond the end offset {question.high_watermark}")
         if question.log_start and not bounds.retention_bytes:
-            found.add(f"{where} {question.log_start}, although the topic has no retention limit")
+            findings.add(f"{where} {question.log_start}, although the topic has no retention limit")
     for partition, log in sorted(history.final.items()):
         if not bounds.retention_bytes:
-            found.examined += 1
+            findings.examined += 1
             if log.start:
-                found.add(
+                findings.add(
                     f"{history.name(partition)}: the final log start offset is {log.start}, although the topic has no "
                     "retention limit"
                 )
     for below in history.below:
-        found.examined += 1
+        findings.examined += 1
         if below.told != OUT_OF_RANGE:
-            found.add(
+            findings.add(
                 f"{below.partition}: a read of offset {below.offset}, below the log start offset {below.start}, "
                 f"returned {below.told}"
             )
-    return found
+    return findings

@@ -13,30 +13,30 @@ from raftmq.testing.history.waits import Wait, find_client_waits, find_longest, 
 
 def client_progress(history: History, bounds: Bounds) -> Findings:
     """While a fault leaves a majority of the nodes connected, no writer or reader waits longer than the limit."""
-    found = Findings()
+    findings = Findings()
     if (limit := bounds.client_wait) is None or not limit.can_be_exceeded:
-        return found
-    found.examined = len(list_clients(history))
+        return findings
+    findings.examined = len(list_clients(history))
     for wait in find_longest(find_client_waits(history), limit.periods):
         if wait.seconds > limit.seconds:
-            _judge_wait(history, found, wait, limit)
-    return found
+            _judge_wait(history, findings, wait, limit)
+    return findings
 
 
 def application_progress(history: History, bounds: Bounds) -> Findings:
     """While a fault leaves a majority of the nodes connected, the application does not stand still for longer than the
     limit."""
-    found = Findings()
+    findings = Findings()
     if (limit := bounds.application_wait) is None:
-        return found
-    found.examined = sum(_excuse_takeovers(history, source, limit).can_be_exceeded for source in history.progress)
+        return findings
+    findings.examined = sum(_excuse_takeovers(history, source, limit).can_be_exceeded for source in history.progress)
     certain = {wait.client: wait for wait in find_stalls(history, limit, certain=True)}
     for wait in find_stalls(history, limit):
         if wait.client in certain:
-            _judge_wait(history, found, certain[wait.client], limit)
+            _judge_wait(history, findings, certain[wait.client], limit)
         else:
-            found.unclear.append(f"{describe_wait(wait)}, or less, because its counts could not always be read")
-    return found
+            findings.unclear.append(f"{describe_wait(wait)}, or less, because its counts could not always be read")
+    return findings
 
 
 def find_stalls(history: History, limit: WaitLimit, *, certain: bool = False) -> Iterator[Wait]:
@@ -52,9 +52,9 @@ def describe_wait(wait: Wait) -> str:
     return f"{wait.client} waited {wait.seconds:.1f} s {wait.purpose}, {when}"
 
 
-def _judge_wait(history: History, found: Findings, wait: Wait, limit: WaitLimit) -> None:
+def _judge_wait(history: History, findings: Findings, wait: Wait, limit: WaitLimit) -> None:
     violation = f"{describe_wait(wait)}; the limit is {limit.seconds:g} s"
-    judge_time(history, found, violation, wait.begin, wait.end, limit.seconds)
+    judge_time(history, findings, violation, wait.begin, wait.end, limit.seconds)
 
 
 def _excuse_takeovers(history: History, source: str, limit: WaitLimit) -> WaitLimit:

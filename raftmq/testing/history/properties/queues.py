@@ -40,28 +40,28 @@ def queue_tokens(history: History) -> Findings:
     it repeats an earlier one. In queues that accept acknowledgements after a lease has expired, queue-leases checks
     those instead.
     """
-    found = Findings()
+    findings = Findings()
     for queue, deliveries in _messages(history):
         for position, delivery in enumerate(deliveries):
-            found.examined += 1
+            findings.examined += 1
             if position and deliveries[position - 1].lease == delivery.lease:
-                found.add(
+                findings.add(
                     f"{queue.name}, {delivery}: lease {delivery.lease} was granted twice, the second time at "
                     f"{seconds(delivery.time)}"
                 )
-            _settlements(queue, delivery, deliveries[position + 1 :], found)
-    return found
+            _settlements(queue, delivery, deliveries[position + 1 :], findings)
+    return findings
 
 
-def _settlements(queue: Queue, delivery: Delivery, newer: Sequence[Delivery], found: Findings) -> None:
+def _settlements(queue: Queue, delivery: Delivery, newer: Sequence[Delivery], findings: Findings) -> None:
     taken: list[Settlement] = []
     maybe: set[str] = set()
     """The kinds of earlier settlements that may have been accepted."""
     for settlement in queue.said(delivery):
         if settlement.outcome == Outcome.OK and settlement.kind != "extend":
-            found.examined += 1
+            findings.examined += 1
             if taken and taken[0].kind != settlement.kind and not queue.may_be_late(settlement):
-                found.add(
+                findings.add(
                     f"{queue.name}, {delivery}: under lease {delivery.lease}, {settlement.kind} was accepted at "
                     f"{seconds(settlement.returned)} although {taken[0].kind} had already been accepted"
                 )
@@ -69,7 +69,7 @@ def _settlements(queue: Queue, delivery: Delivery, newer: Sequence[Delivery], fo
         outdated = next((new for new in newer if new.time < settlement.invoked), None)
         is_excused = settlement.kind in maybe or queue.may_be_late(settlement)
         if settlement.outcome == Outcome.OK and outdated is not None and not is_excused:
-            found.add(
+            findings.add(
                 f"{queue.name}, {delivery}: {settlement.kind} under lease {delivery.lease}, sent at "
                 f"{seconds(settlement.invoked)}, was accepted although lease {outdated.lease} had been granted at "
                 f"{seconds(outdated.time)}"
@@ -83,7 +83,7 @@ def queue_no_redelivery(history: History) -> Findings:
 
     In queues that accept acknowledgements after a lease has expired, queue-leases checks those instead.
     """
-    found = Findings()
+    findings = Findings()
     for queue, deliveries in _messages(history):
         closed = next(
             (
@@ -96,15 +96,15 @@ def queue_no_redelivery(history: History) -> Findings:
         )
         if closed is None:
             continue
-        found.examined += 1
+        findings.examined += 1
         for given in deliveries:
             if given.lease > closed.lease:
-                found.add(
+                findings.add(
                     f"{queue.name}, {given}: {closed.kind} under lease {closed.lease} was accepted at "
                     f"{seconds(closed.returned)}, but the message was delivered again under lease {given.lease} at "
                     f"{seconds(given.time)}"
                 )
-    return found
+    return findings
 
 
 def queue_no_vanish(history: History) -> Findings:
@@ -113,9 +113,9 @@ def queue_no_vanish(history: History) -> Findings:
 
     Messages that are still in flight when the experiment times out are inconclusive.
     """
-    found = Findings()
+    findings = Findings()
     if not history.queues:
-        return found
+        return findings
     stored: dict[Message, int] = {}
     for partition, log in history.final.items():
         if partition not in history.unconsumed:
@@ -128,13 +128,13 @@ def queue_no_vanish(history: History) -> Findings:
     }
     for queue in history.queues.values():
         if queue.counts:
-            _vanished(queue, acknowledged, stored, found)
+            _vanished(queue, acknowledged, stored, findings)
         elif queue.deliveries:
-            found.unclear.append(f"{queue.name}: the final state of the queue could not be read")
-    return found
+            findings.unclear.append(f"{queue.name}: the final state of the queue could not be read")
+    return findings
 
 
-def _vanished(queue: Queue, acknowledged: dict[int, Message], stored: dict[Message, int], found: Findings) -> None:
+def _vanished(queue: Queue, acknowledged: dict[int, Message], stored: dict[Message, int], findings: Findings) -> None:
     done = queue.taken("ack", Outcome.OK, Outcome.INFO)
     values = {stored[message] for message in done if message in stored}
     values |= {delivery.value for delivery in queue.deliveries if delivery.message in done}
@@ -142,13 +142,13 @@ def _vanished(queue: Queue, acknowledged: dict[int, Message], stored: dict[Messa
     pending = {left.value for left in queue.left.values() if left.state != "parked"}
     unseen = {partition: counts["unseen"] for partition, counts in queue.counts.items()}
     for value, (partition, offset) in acknowledged.items():
-        found.examined += 1
+        findings.examined += 1
         if value in values:
             continue
         if value in pending or unseen.get(partition, 1):
-            found.unclear.append(f"{queue.name}, {partition} offset {offset}: value {value} is still in flight")
+            findings.unclear.append(f"{queue.name}, {partition} offset {offset}: value {value} is still in flight")
         else:
-            found.add(
+            findings.add(
                 f"{queue.name}, {partition} offset {offset}: value {value} is lost: it was stored, is not parked, and "
                 "no worker acknowledged it"
             )
@@ -164,32 +164,36 @@ def queue_attempts(history: History) -> Findings:
     The queue dead-letters the message exactly when its failures reach the limit or a worker asks for that. A Kafka
     share group may repeat the number of a delivery that was not settled.
     """
-    found = Findings()
+    findings = Findings()
     for queue in history.queues.values():
         for deliveries in queue.by_message.values():
-            _deliveries(queue, deliveries, found)
+            _deliveries(queue, deliveries, findings)
         if queue.counts:
-            _parked(queue, found)
-    return found
+            _parked(queue, findings)
+    return findings
 
 
-def _deliveries(queue: Queue, deliveries: Sequence[Delivery], found: Findings) -> None:
+def _deliveries(queue: Queue, deliveries: Sequence[Delivery], findings: Findings) -> None:
     least = most = last = 0
     may_repeat = False
     for position, delivery in enumerate(deliveries):
-        found.examined += 1
+        findings.examined += 1
         where = f"{queue.name}, {delivery}: lease {delivery.lease}, attempt {delivery.attempt}"
         if delivery.attempt < last or (delivery.attempt == last and not may_repeat):
-            found.add(f"{where}, was delivered after attempt {last}")
+            findings.add(f"{where}, was delivered after attempt {last}")
         # Workers did not receive some deliveries, because the answers were lost. These deliveries may have failed, or
         # may have been released.
         unseen = max(0, delivery.attempt - 1 - position)
         if not least <= delivery.failures <= most + unseen:
-            found.add(f"{where}, has a failure count of {delivery.failures}; expected {least} to {most + unseen}")
+            findings.add(f"{where}, has a failure count of {delivery.failures}; expected {least} to {most + unseen}")
         if 0 < queue.attempts_max <= delivery.failures:
-            found.add(f"{where}, was delivered after {delivery.failures} failures; the limit is {queue.attempts_max}")
+            findings.add(
+                f"{where}, was delivered after {delivery.failures} failures; the limit is {queue.attempts_max}"
+            )
         last = max(last, delivery.attempt)
-        may_repeat = queue.attempts_repeat and all(each.outcome != Outcome.OK for each in queue.said(delivery))
+        may_repeat = queue.attempts_repeat and all(
+            settlement.outcome != Outcome.OK for settlement in queue.said(delivery)
+        )
         low, high = _failed(queue, delivery)
         least = least + low
         most = most + high
@@ -209,14 +213,14 @@ def _failed(queue: Queue, delivery: Delivery) -> tuple[int, int]:
     return (0, 1) if ended else (expired, expired)
 
 
-def _parked(queue: Queue, found: Findings) -> None:
+def _parked(queue: Queue, findings: Findings) -> None:
     limit = queue.attempts_max
     acked_late = queue.taken("ack", Outcome.OK, Outcome.INFO) if queue.late_acks else ()
     for message, left in queue.left.items():
         if left.state == "parked" and left.reason in AT_LIMIT:
-            found.examined += 1
+            findings.examined += 1
             if left.failures != limit:
-                found.add(
+                findings.add(
                     f"{_named(queue, message)}: the message was parked as {left.reason} after {left.failures} "
                     f"failures; the limit is {limit}"
                 )
@@ -224,16 +228,16 @@ def _parked(queue: Queue, found: Findings) -> None:
         for settlement in queue.said(delivery):
             if settlement.outcome != Outcome.OK or settlement.kind not in ("retry", "park"):
                 continue
-            found.examined += 1
+            findings.examined += 1
             is_last = settlement.kind == "park" or 0 < limit <= delivery.failures + 1
             is_parked = delivery.message in queue.left and queue.left[delivery.message].state in ENDED
             if is_last and not is_parked and delivery.message not in acked_late:
-                found.add(
+                findings.add(
                     f"{queue.name}, {delivery}: {settlement.kind} after {delivery.failures} failures did not park the "
                     "message"
                 )
             if settlement.at_end and not is_last and not 0 < queue.deliveries_max <= delivery.attempt:
-                found.add(
+                findings.add(
                     f"{queue.name}, {delivery}: a retry was reported as the last attempt after {delivery.failures + 1} "
                     f"failures; the limit is {limit}"
                 )
@@ -246,25 +250,25 @@ def queue_leases(history: History) -> Findings:
     that holder's monotonic clock. An acknowledgement that is sent after its lease has expired is never accepted while
     another worker holds the message or will receive it.
     """
-    found = Findings()
+    findings = Findings()
     for queue, deliveries in _messages(history):
         for position, delivery in enumerate(deliveries):
-            found.examined += 1
+            findings.examined += 1
             until = _until(queue, delivery)
             following = deliveries[position + 1 :]
             overlapping = next((new for new in following if delivery.time <= new.time < until), None)
             if overlapping is not None:
-                found.add(
+                findings.add(
                     f"{queue.name}, {delivery}: {delivery.client} held the message under lease {delivery.lease} from "
                     f"{seconds(delivery.time)} until {seconds(until)}, but {overlapping.client} received it under "
                     f"lease {overlapping.lease} at {seconds(overlapping.time)}"
                 )
             if queue.late_acks:
-                _late(queue, delivery, following, found)
-    return found
+                _late(queue, delivery, following, findings)
+    return findings
 
 
-def _late(queue: Queue, delivery: Delivery, following: Sequence[Delivery], found: Findings) -> None:
+def _late(queue: Queue, delivery: Delivery, following: Sequence[Delivery], findings: Findings) -> None:
     """Check that no other worker held a message when its late acknowledgement was accepted, or received it later.
 
     It was accepted by `returned`, so a lease that certainly lasts longer was either held at that moment or granted
@@ -272,10 +276,10 @@ def _late(queue: Queue, delivery: Delivery, following: Sequence[Delivery], found
     """
     for settlement in queue.said(delivery):
         if settlement.kind == "ack" and settlement.outcome == Outcome.OK:
-            found.examined += 1
+            findings.examined += 1
             for new in following:
                 if max(new.time, settlement.returned) < _until(queue, new):
-                    found.add(
+                    findings.add(
                         f"{queue.name}, {delivery}: ack under lease {delivery.lease} was accepted at "
                         f"{seconds(settlement.returned)}, but {new.client} held the message after that under lease "
                         f"{new.lease}"
@@ -307,34 +311,34 @@ def queue_counts(history: History) -> Findings:
 
     The counts of acknowledgements and retries match the responses that workers received, allowing for unknown outcomes.
     """
-    found = Findings()
+    findings = Findings()
     numbers = {history.name(partition): log for partition, log in history.final.items()}
     for queue in history.queues.values():
         for partition, counts in sorted(queue.counts.items()):
             if partition not in numbers:
                 continue
-            found.examined += 1
+            findings.examined += 1
             stored = numbers[partition].high_watermark - counts["start"]
             if history.partitions.of(partition) in history.sparse:  # markers and aborted records are not messages
                 stored = sum(offset >= counts["start"] for offset in numbers[partition].offset)
             counted = sum(counts[state] for state in STATES)
             if counted != stored:
                 parts = ", ".join(f"{counts[state]} {state}" for state in STATES)
-                found.add(
+                findings.add(
                     f"{queue.name}, {partition}: {stored} records are stored, but the counts add up to {counted}: "
                     f"{parts}"
                 )
-            _settled(queue, partition, counts["acked"], counts["retried"], found)
+            _settled(queue, partition, counts["acked"], counts["retried"], findings)
             parked = sum(left.partition == partition and left.state == "parked" for left in queue.left.values())
             if parked != counts["parked"]:
-                found.add(
+                findings.add(
                     f"{queue.name}, {partition}: the parked count is {counts['parked']}, but {parked} parked messages "
                     "are listed"
                 )
-    return found
+    return findings
 
 
-def _settled(queue: Queue, partition: str, acked: int, retried: int, found: Findings) -> None:
+def _settled(queue: Queue, partition: str, acked: int, retried: int, findings: Findings) -> None:
     for kind, counted in (("ack", acked), ("retry", retried)):
         tokens = [
             (settlement.token, settlement.outcome)
@@ -345,9 +349,11 @@ def _settled(queue: Queue, partition: str, acked: int, retried: int, found: Find
         is_once = kind == "ack" and queue.late_acks
         sure = len({token[:2] if is_once else token for token, outcome in tokens if outcome == Outcome.OK})
         most = len({token for token, outcome in tokens if outcome != Outcome.FAIL})
-        found.examined += 1
+        findings.examined += 1
         if not sure <= counted <= most:
-            found.add(f"{queue.name}, {partition}: the {kind} count is {counted}, but {sure} to {most} were accepted")
+            findings.add(
+                f"{queue.name}, {partition}: the {kind} count is {counted}, but {sure} to {most} were accepted"
+            )
 
 
 def queue_key_order(history: History) -> Findings:
@@ -358,14 +364,14 @@ def queue_key_order(history: History) -> Findings:
     workers lease several messages of a key at once, an earlier one may be delivered again, but not once a later one is
     acknowledged or dead-lettered.
     """
-    found = Findings()
+    findings = Findings()
     for queue in history.queues.values():
         if queue.ordered:
-            _key_order(queue, found)
-    return found
+            _key_order(queue, findings)
+    return findings
 
 
-def _key_order(queue: Queue, found: Findings) -> None:
+def _key_order(queue: Queue, findings: Findings) -> None:
     closed = _closed(queue)
     last: dict[tuple[str, str], Delivery] = {}
     furthest: dict[tuple[str, str], tuple[int, int]] = {}
@@ -380,20 +386,20 @@ def _key_order(queue: Queue, found: Findings) -> None:
             furthest[delivery.partition, delivery.key] = delivery.offset, at
         if before is None or (before.offset == delivery.offset and not queue.key_runs):
             continue
-        found.examined += 1
+        findings.examined += 1
         where = (
             f"{queue.name}, {delivery}, key {delivery.key!r}: the delivery under lease {delivery.lease} at "
             f"{seconds(delivery.time)}"
         )
         if queue.key_runs and delivery.offset <= before.offset:
             if done > delivery.offset and since < delivery.time:
-                found.add(f"{where} came after offset {done} was acknowledged or parked")
+                findings.add(f"{where} came after offset {done} was acknowledged or parked")
         elif delivery.offset < before.offset:
-            found.add(f"{where} came after that of offset {before.offset} under lease {before.lease}")
+            findings.add(f"{where} came after that of offset {before.offset} under lease {before.lease}")
         elif delivery.lease == before.lease and not queue.key_runs:
-            found.add(f"{where} also included offset {before.offset}, which has the same key")
+            findings.add(f"{where} also included offset {before.offset}, which has the same key")
         elif closed.get(before.message, delivery.time) > delivery.time:
-            found.add(f"{where} came before offset {before.offset} was acknowledged or parked")
+            findings.add(f"{where} came before offset {before.offset} was acknowledged or parked")
 
 
 def _closed_in_time(queue: Queue, delivery: Delivery) -> int | None:
@@ -428,9 +434,11 @@ def _closed(queue: Queue) -> dict[Message, int]:
 
 def _may_fail_at(queue: Queue, delivery: Delivery) -> list[int]:
     """Return the times from which a delivery may have failed, through a retry or the expiry of its lease."""
-    said = [settlement for settlement in queue.said(delivery) if settlement.outcome != Outcome.FAIL]
-    retries = [settlement.invoked for settlement in said if settlement.kind == "retry"]
-    changed = [settlement.invoked + settlement.alone_us for settlement in said if settlement.alone_us is not None]
+    settlements = [settlement for settlement in queue.said(delivery) if settlement.outcome != Outcome.FAIL]
+    retries = [settlement.invoked for settlement in settlements if settlement.kind == "retry"]
+    changed = [
+        settlement.invoked + settlement.alone_us for settlement in settlements if settlement.alone_us is not None
+    ]
     return [*retries, delivery.until, *changed] if queue.expiry_fails else retries
 
 
@@ -441,7 +449,7 @@ def queue_effectively_once(history: History) -> Findings:
     message, and a message with a result is done and is not redelivered. A done message whose acknowledgements all had
     results has one in the log.
     """
-    found = Findings()
+    findings = Findings()
     wanted = {
         value for queue in history.queues.values() for settlement in queue.settlements for value in settlement.results
     }
@@ -450,39 +458,39 @@ def queue_effectively_once(history: History) -> Findings:
         stored.update({value: offset for offset, value, _ in log.rows() if value in wanted})
     whole = {history.name(partition) for partition, log in history.final.items() if not log.start}
     for queue in history.queues.values():
-        judge_results(queue, stored, found)
+        judge_results(queue, stored, findings)
         if wanted and queue.counts:
-            _lost(queue, stored, whole, found)
-    return found
+            _lost(queue, stored, whole, findings)
+    return findings
 
 
-def judge_results(queue: Queue, stored: Mapping[Value, int], found: Findings) -> None:
+def judge_results(queue: Queue, stored: Mapping[Value, int], findings: Findings) -> None:
     """Check that a queue message is finished, and is not redelivered, once the result that a worker published with its
     acknowledgement is in the log. ``stored`` maps each result in the log to its offset.
     """
     for message, settlements in _acknowledgements(queue).items():
-        there = {
+        stored_results = {
             settlement.results: settlement
             for settlement in settlements
             if settlement.results and settlement.results[0] in stored
         }
-        if not there:
+        if not stored_results:
             continue
-        found.examined += 1
-        first, *others = there.values()
+        findings.examined += 1
+        first, *others = stored_results.values()
         where = f"{_named(queue, message)}: its output record, {_placed(first, stored)}, is in the log"
         newer = next((delivery for delivery in queue.by_message.get(message, ()) if delivery.lease > first.lease), None)
         if others:
-            found.add(f"{where}, and so is another one, {_placed(others[0], stored)}")
+            findings.add(f"{where}, and so is another one, {_placed(others[0], stored)}")
         elif newer is not None:
-            found.add(
+            findings.add(
                 f"{where}, but the message was delivered again under lease {newer.lease} at {seconds(newer.time)}"
             )
         elif message in queue.left:
-            found.add(f"{where}, but the message is {queue.left[message].state} instead of done")
+            findings.add(f"{where}, but the message is {queue.left[message].state} instead of done")
 
 
-def _lost(queue: Queue, stored: Mapping[Value, int], whole: Container[str], found: Findings) -> None:
+def _lost(queue: Queue, stored: Mapping[Value, int], whole: Container[str], findings: Findings) -> None:
     """Check that no result is lost: if a message is finished and every acknowledgement of it also published a result,
     one of those results must be in the log.
 
@@ -494,10 +502,10 @@ def _lost(queue: Queue, stored: Mapping[Value, int], whole: Container[str], foun
             continue
         if message in queue.left or message[0] not in whole:
             continue
-        found.examined += 1
+        findings.examined += 1
         if not any(settlement.results[0] in stored for settlement in settlements):
             last = next((settlement for settlement in settlements if settlement.outcome == Outcome.OK), settlements[-1])
-            found.add(
+            findings.add(
                 f"{_named(queue, message)}: the message is done, but its output record is not in the log: value "
                 f"{last.results[0]!r}, published under lease {last.lease} at {seconds(last.invoked)}, with outcome "
                 f"{last.outcome.name}"
@@ -506,11 +514,11 @@ def _lost(queue: Queue, stored: Mapping[Value, int], whole: Container[str], foun
 
 def _acknowledgements(queue: Queue) -> dict[Message, list[Settlement]]:
     """Return the acknowledgements of each message, in the order in which workers sent them."""
-    found: dict[Message, list[Settlement]] = {}
+    by_message: dict[Message, list[Settlement]] = {}
     for settlement in queue.settlements:
         if settlement.kind == "ack":
-            found.setdefault((settlement.partition, settlement.offset), []).append(settlement)
-    return found
+            by_message.setdefault((settlement.partition, settlement.offset), []).append(settlement)
+    return by_message
 
 
 def _named(queue: Queue, message: Message) -> str:
@@ -527,13 +535,13 @@ def queue_schedule(history: History) -> Findings:
 
     Only records that a later record overtook count as examined, because the others may just have waited for a worker.
     """
-    found = Findings()
+    findings = Findings()
     for queue in history.queues.values() if history.due else ():
-        _early(queue, history.due, found)
-    return found
+        _early(queue, history.due, findings)
+    return findings
 
 
-def _early(queue: Queue, due: dict[int, int], found: Findings) -> None:
+def _early(queue: Queue, due: dict[int, int], findings: Findings) -> None:
     lowest: dict[str, int] = {}
     """For each partition: the lowest lease number among the messages with higher offsets."""
     for (partition, _), (first, *_) in reversed(queue.by_message.items()):
@@ -541,9 +549,9 @@ def _early(queue: Queue, due: dict[int, int], found: Findings) -> None:
         lowest[partition] = min(behind, first.lease)
         if first.value not in due:
             continue
-        found.examined += behind < first.lease
+        findings.examined += behind < first.lease
         if first.time < due[first.value]:
-            found.add(
+            findings.add(
                 f"{queue.name}, {first}: the message was due at {seconds(due[first.value])}, but {first.client} "
                 f"received it at {seconds(first.time)}, under lease {first.lease}"
             )

@@ -46,15 +46,15 @@ class Bounds:
     application_wait: WaitLimit | None = None
 
 
-def judge_time(history: History, found: Findings, said: str, begin: int, end: int, bound: float) -> None:
-    """Report, with the message `said`, that the time from `begin` to `end` exceeded the limit of `bound` seconds.
+def judge_time(history: History, findings: Findings, violation: str, begin: int, end: int, bound: float) -> None:
+    """Report, with the message `violation`, that the time from `begin` to `end` exceeded the limit of `bound` seconds.
 
     This is a violation, unless the machine stalled for long enough to be the cause. It is then recorded as unclear.
     """
     stalled = history.stalled_s(begin, end)
     if (end - begin) / 1e6 > bound + STALLS_COUNT * stalled:
-        found.add(said)
+        findings.add(violation)
     else:
-        found.unclear.append(
-            f"{said}, but this machine stalled for {stalled:.1f} s in that time, so the result is inconclusive"
+        findings.unclear.append(
+            f"{violation}, but this machine stalled for {stalled:.1f} s in that time, so the result is inconclusive"
         )

@@ -44,9 +44,9 @@ def growth(history: History) -> Findings:
     sent meanwhile, and so may that of each node unless a bulk topic moves between them. Between faults, the nodes may
     write a quarter more bytes per record, plus 256 MiB.
     """
-    found = Findings()
+    findings = Findings()
     if not history.usage and not history.disks:
-        return found
+        return findings
     has_tasks = False
     for (node, pid), samples in history.usage.items():
         if (quarters := _quarters(history, samples)) is None:
@@ -60,14 +60,16 @@ def growth(history: History) -> Findings:
             after = _minimum(late, name)
             if before is not None and after is not None:
                 has_tasks |= name == "tasks"
-                _compare(found, f"node {node} (process {pid}): {name.replace('_', ' ')}", before, after, allowed)
+                _compare(findings, f"node {node} (process {pid}): {name.replace('_', ' ')}", before, after, allowed)
     levels = cluster_levels(history)
     if levels is not None:
-        _compare(found, "all nodes: disk bytes", *levels.used_bytes, _disk_allowance(levels.sent))
-    has_writes = levels is not None and _check_writes(levels, found)
+        _compare(findings, "all nodes: disk bytes", *levels.used_bytes, _disk_allowance(levels.sent))
+    has_writes = levels is not None and _check_writes(levels, findings)
     if history.bulk.retained and not (has_tasks and has_writes):
-        found.unclear.append("too few samples of tasks and disk writes were taken after the retained data was steady")
-    return found
+        findings.unclear.append(
+            "too few samples of tasks and disk writes were taken after the retained data was steady"
+        )
+    return findings
 
 
 def cluster_levels(history: History) -> ClusterLevels | None:
@@ -80,13 +82,13 @@ def cluster_levels(history: History) -> ClusterLevels | None:
     return ClusterLevels(used, written, records, _between(history.sends.invoked, early[0].time, late[-1].time))
 
 
-def _check_writes(levels: ClusterLevels, found: Findings) -> bool:
+def _check_writes(levels: ClusterLevels, findings: Findings) -> bool:
     """Compare the bytes written per record, and return whether both quarters had any."""
     if not all((*levels.written_bytes, *levels.records)):
         return False
     before, after = (written // records for written, records in zip(levels.written_bytes, levels.records, strict=True))
     allowed = round((WRITTEN_FACTOR - 1) * before) + DISK_BYTES // levels.records[1]
-    _compare(found, "all nodes: bytes written per record", before, after, allowed)
+    _compare(findings, "all nodes: bytes written per record", before, after, allowed)
     return True
 
 
@@ -110,10 +112,10 @@ def _quarters(history: History, samples: Sequence[Sample]) -> tuple[Sequence[Sam
     return (steady[quarter : 2 * quarter], steady[-quarter:]) if len(steady) >= SAMPLES_MIN else None
 
 
-def _compare(found: Findings, what: str, before: int, after: int, allowed: int) -> None:
-    found.examined += 1
+def _compare(findings: Findings, what: str, before: int, after: int, allowed: int) -> None:
+    findings.examined += 1
     if after > before + allowed:
-        found.add(f"{what} grew from {before:,} to {after:,}; the limit is {before + allowed:,}")
+        findings.add(f"{what} grew from {before:,} to {after:,}; the limit is {before + allowed:,}")
 
 
 def _disk_allowance(sent: int) -> int:

@@ -14,12 +14,12 @@ def retention(history: History) -> Findings:
 
     Every acknowledged record from the log start on is intact and at its offset, on the disks or in the bucket.
     """
-    found = Findings()
+    findings = Findings()
     if (source := history.contents.get(SOURCE)) is not None:
-        _check_bulk(history, source, found)
+        _check_bulk(history, source, findings)
         if not all(source.logs[partition].start for partition in history.bulk.acknowledged):
-            found.unclear.append("a partition of the bulk topic still has its first record")
-    return found
+            findings.unclear.append("a partition of the bulk topic still has its first record")
+    return findings
 
 
 def restore(history: History) -> Findings:
@@ -40,41 +40,43 @@ def promotion(history: History) -> Findings:
 
 def _check_copy(history: History, cluster: str) -> Findings:
     """Compare a copy with the final log, which the other properties compare with what the clients were told."""
-    found = Findings()
+    findings = Findings()
     if (copy := history.contents.get(cluster)) is None:
-        return found
+        return findings
     for partition, final in history.final.items():
         name = history.name(partition)
         log = copy.logs[name]
-        found.examined += len(final.offset)
+        findings.examined += len(final.offset)
         if (log.offset, log.value) == (final.offset, final.value):
             continue
         expected = dict(zip(final.offset, final.value, strict=True))
         held = {offset: value for offset, value, _ in log.rows()}
         for offset in sorted(expected.keys() | held.keys()):
             if offset >= final.start and held.get(offset) != expected.get(offset):
-                found.add(f"{name} offset {offset} holds {_text(held.get(offset))}, not {_text(expected.get(offset))}")
-    _check_bulk(history, copy, found)
+                findings.add(
+                    f"{name} offset {offset} holds {_text(held.get(offset))}, not {_text(expected.get(offset))}"
+                )
+    _check_bulk(history, copy, findings)
     for what, value in history.contents[SOURCE].state.items():
-        found.examined += 1
+        findings.examined += 1
         if copy.state.get(what) != value:
-            found.add(f"{what} is {copy.state.get(what, 'missing')}, not {value}")
-    return found
+            findings.add(f"{what} is {copy.state.get(what, 'missing')}, not {value}")
+    return findings
 
 
-def _check_bulk(history: History, contents: Contents, found: Findings) -> None:
+def _check_bulk(history: History, contents: Contents, findings: Findings) -> None:
     for name, acknowledged in history.bulk.acknowledged.items():
         log = contents.logs[name]
         for offset, value in acknowledged:
             if offset >= log.start:
-                found.examined += 1
+                findings.examined += 1
                 if log.at(offset) != value:
-                    found.add(f"{name} offset {offset} holds {_text(log.at(offset))}, not the acknowledged {value}")
+                    findings.add(f"{name} offset {offset} holds {_text(log.at(offset))}, not the acknowledged {value}")
         if FOREIGN in log.value or len(set(log.value)) < len(log.value):
-            found.add(f"{name} holds a damaged or duplicated record")
+            findings.add(f"{name} holds a damaged or duplicated record")
         kept = log.high_watermark - log.start
         if log.start and kept < int(RETAINED_MIN * history.bulk.retained):
-            found.add(f"{name} kept only {kept} records, although its retention allows {history.bulk.retained}")
+            findings.add(f"{name} kept only {kept} records, although its retention allows {history.bulk.retained}")
 
 
 def _text(value: int | None) -> str:

@@ -38,19 +38,19 @@ def topics(history: History) -> Findings:
     creations without a deletion between them only one succeeds, and no topic id is reused. Nodes list topics from their
     own metadata, so a listing is checked only once all nodes could have the change.
     """
-    found = Findings()
+    findings = Findings()
     by_name: dict[str, list[TopicOperation]] = {}
     for operation in history.topics:
         if operation.action != "list" and operation.outcome is not Outcome.FAIL:
             by_name.setdefault(operation.topic, []).append(operation)
-    known: list[_Known] = []
+    known_states: list[_Known] = []
     for name, changes in sorted(by_name.items()):
         made, deleted = ([c for c in changes if c.action == action] for action in ("create", "delete"))
-        _one_creation_wins(found, name, made, deleted)
-        known += [*_known(made, deleted), *_known(deleted, made)]
-    _check_listings(found, known, _undisturbed_listings(history))
-    _ids_are_unique(history, found)
-    return found
+        _one_creation_wins(findings, name, made, deleted)
+        known_states += [*_known(made, deleted), *_known(deleted, made)]
+    _check_listings(findings, known_states, _undisturbed_listings(history))
+    _ids_are_unique(history, findings)
+    return findings
 
 
 def _ends(change: TopicOperation) -> int:
@@ -66,17 +66,19 @@ def _certain(changes: Iterable[TopicOperation]) -> Iterator[TopicOperation]:
 
 
 def _one_creation_wins(
-    found: Findings, name: str, made: Sequence[TopicOperation], deleted: Sequence[TopicOperation]
+    findings: Findings, name: str, made: Sequence[TopicOperation], deleted: Sequence[TopicOperation]
 ) -> None:
     deleted = sorted(deleted, key=attrgetter("invoked"))
     ended = list(accumulate(map(_ends, deleted), max))
     for earlier, later in pairwise(sorted(_certain(made), key=attrgetter("invoked"))):
-        found.examined += 1
+        findings.examined += 1
         # Look for a deletion that may have happened between the two creations. It must have begun before the later
         # creation returned; a deletion with unknown outcome may have happened, too.
         began = bisect_left(deleted, later.returned, key=attrgetter("invoked"))
         if not began or ended[began - 1] <= earlier.invoked:
-            found.add(f"topic {name} was created twice, at {seconds(earlier.returned)} and {seconds(later.returned)}")
+            findings.add(
+                f"topic {name} was created twice, at {seconds(earlier.returned)} and {seconds(later.returned)}"
+            )
 
 
 def _known(changes: Sequence[TopicOperation], opposed: Sequence[TopicOperation]) -> Iterator[_Known]:
@@ -95,28 +97,28 @@ def _known(changes: Sequence[TopicOperation], opposed: Sequence[TopicOperation])
             yield _Known(change.returned + HEARD_WITHIN_US, end, until, change)
 
 
-def _check_listings(found: Findings, known: list[_Known], listings: Iterable[TopicOperation]) -> None:
+def _check_listings(findings: Findings, known_states: list[_Known], listings: Iterable[TopicOperation]) -> None:
     """Check that each topic listing includes the topics known to exist at that time, and omits those known to be
     deleted.
     """
-    known.sort(key=attrgetter("begin"))
-    there: dict[str, dict[str, _Known]] = {"create": {}, "delete": {}}
+    known_states.sort(key=attrgetter("begin"))
+    latest: dict[str, dict[str, _Known]] = {"create": {}, "delete": {}}
     ends: list[tuple[int, str, str]] = []
     reached = 0
     for listing in sorted(listings, key=attrgetter("invoked")):
-        while reached < len(known) and known[reached].begin <= listing.invoked:
-            state = known[reached]
-            there[state.change.action][state.change.topic] = state
+        while reached < len(known_states) and known_states[reached].begin <= listing.invoked:
+            state = known_states[reached]
+            latest[state.change.action][state.change.topic] = state
             heapq.heappush(ends, (min(state.end, state.until), state.change.action, state.change.topic))
             reached += 1
         while ends and ends[0][0] <= listing.invoked:
             _, action, name = heapq.heappop(ends)
-            last = there[action].get(name)  # a later change may have replaced or removed the state
+            last = latest[action].get(name)  # a later change may have replaced or removed the state
             if last is not None and min(last.end, last.until) <= listing.invoked:
-                del there[action][name]
-        made = there["create"]
-        deleted = there["delete"]
-        found.examined += len(made) + len(deleted)
+                del latest[action][name]
+        made = latest["create"]
+        deleted = latest["delete"]
+        findings.examined += len(made) + len(deleted)
         for names, known_of, wrong in (
             (made.keys() - listing.topics.keys(), made, "created at {}, was not listed"),
             (deleted.keys() & listing.topics.keys(), deleted, "deleted at {}, was listed"),
@@ -124,7 +126,7 @@ def _check_listings(found: Findings, known: list[_Known], listings: Iterable[Top
             for name in sorted(names):
                 if listing.returned <= known_of[name].until:
                     violation = wrong.format(seconds(known_of[name].change.returned))
-                    found.add(f"topic {name}, {violation} at {seconds(listing.invoked)}")
+                    findings.add(f"topic {name}, {violation} at {seconds(listing.invoked)}")
 
 
 def _undisturbed_listings(history: History) -> Iterator[TopicOperation]:
@@ -137,13 +139,13 @@ def _undisturbed_listings(history: History) -> Iterator[TopicOperation]:
                 yield operation
 
 
-def _ids_are_unique(history: History, found: Findings) -> None:
+def _ids_are_unique(history: History, findings: Findings) -> None:
     names: dict[int, str] = {}
     made: dict[int, TopicOperation] = {}
     for operation in history.topics:
         for name, identity in operation.topics.items():
-            found.examined += 1
+            findings.examined += 1
             if names.setdefault(identity, name) != name:
-                found.add(f"topics {names[identity]} and {name} have the same id, {identity}")
+                findings.add(f"topics {names[identity]} and {name} have the same id, {identity}")
             if operation.action == "create" and made.setdefault(identity, operation) is not operation:
-                found.add(f"two creations of topic {name} returned the same id, {identity}")
+                findings.add(f"two creations of topic {name} returned the same id, {identity}")

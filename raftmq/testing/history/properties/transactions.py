@@ -12,27 +12,27 @@ def transaction_atomicity(history: History) -> Findings:
     If it was committed, every acknowledged record is readable in the end. If it was aborted, or no commit was
     requested, none is. If its outcome is unknown, one of the two holds.
     """
-    found = Findings()
+    findings = Findings()
     if not history.transactions:
-        return found
-    sent = {value for one in history.transactions for value in (*one.stored, *one.in_doubt)}
-    there = {value for log in history.final.values() for value in log.value if value in sent}
+        return findings
+    sent = {value for transaction in history.transactions for value in (*transaction.stored, *transaction.in_doubt)}
+    stored = {value for log in history.final.values() for value in log.value if value in sent}
     for transaction in history.transactions:
         if _is_trimmed(history, transaction):
             continue
-        found.examined += bool(transaction.stored or transaction.in_doubt)
-        missing = [value for value in transaction.stored if value not in there]
-        seen = [value for value in (*transaction.stored, *transaction.in_doubt) if value in there]
+        findings.examined += bool(transaction.stored or transaction.in_doubt)
+        missing = [value for value in transaction.stored if value not in stored]
+        seen = [value for value in (*transaction.stored, *transaction.in_doubt) if value in stored]
         if transaction.outcome is Outcome.OK and missing:
-            found.add(f"{transaction.name} was committed, but {_texts(history, missing)} cannot be read")
+            findings.add(f"{transaction.name} was committed, but {_texts(history, missing)} cannot be read")
         elif transaction.outcome is Outcome.FAIL and seen:
-            found.add(f"{transaction.name} was not committed, but {_texts(history, seen)} can be read")
+            findings.add(f"{transaction.name} was not committed, but {_texts(history, seen)} can be read")
         elif seen and missing:
-            found.add(
+            findings.add(
                 f"{transaction.name} is partly visible: {_texts(history, seen)} can be read, but "
                 f"{_texts(history, missing)} cannot"
             )
-    return found
+    return findings
 
 
 def _is_trimmed(history: History, transaction: Transaction) -> bool:

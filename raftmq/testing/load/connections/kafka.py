@@ -84,7 +84,11 @@ class KafkaConnection(Connection):
         response = await self._call(ApiKey.METADATA, topics=[{"name": name}], allow_auto_topic_creation=False)
         nodes = {node.node_id: Address(node.host, node.port) for node in response.brokers}
         partitions = response.topics[0].partitions
-        return {one.partition_index: nodes[one.leader_id] for one in partitions if one.leader_id in nodes}
+        return {
+            partition.partition_index: nodes[partition.leader_id]
+            for partition in partitions
+            if partition.leader_id in nodes
+        }
 
     async def serves(self, queues: Sequence[Queue]) -> bool:
         response = await self._fetch(queues, {})
@@ -199,7 +203,11 @@ class KafkaConnection(Connection):
             response = _codec(key)[1](body, skip_tags(body, 0) if _is_flexible(key) else 0)[0]
             if key is ApiKey.PRODUCE:
                 topics = response.responses
-                response = {(topic.name, one.index): one for topic in topics for one in topic.partition_responses}
+                response = {
+                    (topic.name, partition.index): partition
+                    for topic in topics
+                    for partition in topic.partition_responses
+                }
             self._resolve(tagged_id, response)
             at = end
         return at

@@ -47,9 +47,11 @@ def _keeps_a_copy(node: SimNode, group: GroupId, segment: Segment) -> bool:
     replica = None if node.node_core is None or node.store.has_failed else node.core.replicas.group(group)
     if replica is None or not replica.status.is_running or replica.row.suspect or replica.node.membership.outgoing:
         return False
-    found = node.core.controller.image.partition(group)
+    topic_and_partition = node.core.controller.image.partition(group)
     stored_until = replica.node.persisted_index
-    if replica.me not in (replica.node.membership.voters if found is None else found[1].replicas_after):
+    if replica.me not in (
+        replica.node.membership.voters if topic_and_partition is None else topic_and_partition[1].replicas_after
+    ):
         return False
     if not replica.row.raft_start <= segment.first_index < segment.next_index <= stored_until + 1:
         return False

@@ -282,7 +282,7 @@ class Faults:
     def _rotten_files(self, step: Step) -> bool:
         """Damage a segment file of a running node. This may hit all nodes at once, but never the last intact copy."""
         node = self._victim(step)
-        if any(each.is_put_back for each in self._nodes):
+        if any(other.is_put_back for other in self._nodes):
             return False
         return damage_a_file(node, (other for other in self._nodes if other is not node), Random(repr(step.picks)))
 

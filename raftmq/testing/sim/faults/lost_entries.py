@@ -117,15 +117,15 @@ class LostEntries:
 def _applied_in_intact_files(node: SimNode, group: GroupId) -> dict[LogIndex, Segment]:
     """Return the entries of a replica that its stored state covers and that undamaged files hold, with their files."""
     row = node.durable.rows[group]
-    found = dict[LogIndex, Segment]()
+    segments = dict[LogIndex, Segment]()
     with suppress(StorageError):
         with node.store.intact():
             applied = load_machine(machine_of, row, node.store).applied_index
         for segment in node.logs.catalog.get(row.generation):
             node.read_as_stored(row.generation, LogIndex(segment.first_index), LogIndex(segment.next_index - 1))
             indexes = range(max(segment.first_index, row.raft_start), min(segment.next_index, applied + 1))
-            found.update((LogIndex(index), segment) for index in indexes)
-    return found
+            segments.update((LogIndex(index), segment) for index in indexes)
+    return segments
 
 
 def _flip_a_bit(node: SimNode, group: GroupId, index: LogIndex, segment: Segment, rng: Random) -> None:

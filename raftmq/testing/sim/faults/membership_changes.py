@@ -75,7 +75,7 @@ class Members:
         if running := image.running():
             waits = operations.waits(operations.get(running[0].id))
             return f"operation {running[0].id} ({running[0].kind.name}) has not finished: {waits}"
-        if leaving := sorted(node for node, known in image.nodes.items() if known.leaving):
+        if leaving := sorted(node for node, node_record in image.nodes.items() if node_record.leaving):
             return f"node {leaving[0]} is drained"
         if topic := _half_resized(image):
             return f"the partitions of {topic.name} do not all have {topic.replication_factor} replicas"
@@ -94,15 +94,15 @@ class Members:
         image = self._image()
         if image is None or not image.groups:
             return False
-        found = image.partition(sorted(image.groups)[step.picks[0] % len(image.groups)])
-        assert found is not None, "every group belongs to a partition"
-        held = found[1].replicas
-        return self._move_from(image, found[1].group, held[step.picks[1] % len(held)].node, step.picks[2])
+        topic_and_partition = image.partition(sorted(image.groups)[step.picks[0] % len(image.groups)])
+        assert topic_and_partition is not None, "every group belongs to a partition"
+        held = topic_and_partition[1].replicas
+        return self._move_from(image, topic_and_partition[1].group, held[step.picks[1] % len(held)].node, step.picks[2])
 
     def _move_from(self, image: MetadataImage, group: GroupId, source: NodeId, pick: int = 0) -> bool:
-        if (found := image.partition(group)) is None:
+        if (topic_and_partition := image.partition(group)) is None:
             return False
-        topic, partition = found
+        topic, partition = topic_and_partition
         free = sorted(image.nodes.keys() - {replica.node for replica in partition.replicas})
         if not free:
             return False
@@ -190,7 +190,7 @@ class Members:
         again = True
         if image is not None and not image.running():
             going = None if self._going is None else NodeId(self._going.number)
-            leaving = sorted(node for node, known in image.nodes.items() if known.leaving and node != going)
+            leaving = sorted(node for node, node_record in image.nodes.items() if node_record.leaving and node != going)
             newcomer = None if self._newcomer is None else NodeId(self._newcomer.number)
             # A node that is in neither has left the cluster permanently.
             if newcomer is not None and newcomer != going and newcomer in self._cluster.nodes.keys() - image.nodes:
@@ -212,7 +212,7 @@ class Members:
                 again = self._healing
         elif image is not None and self._healing and self._lost is not None:
             # An operation that needs the lost disk would wait forever, and would block the repair of the node.
-            waiting = [known.id for known in image.running() if known.kind is not OperationKind.REPAIR_NODE]
+            waiting = [operation.id for operation in image.running() if operation.kind is not OperationKind.REPAIR_NODE]
             if waiting and not self._is_whole(image):
                 self._operate(lambda operations: operations.cancel(waiting[0], TIMEOUT_MS))
         if again:
@@ -228,13 +228,13 @@ class Members:
 
     def _advance_retirement(self, node: NodeId, image: MetadataImage) -> None:
         """Take the next step in retiring a node: drain it, remove it from the cluster, then switch its machine off."""
-        known = image.nodes.get(node)
+        node_record = image.nodes.get(node)
         assert self._going is not None
-        if known is None:
+        if node_record is None:
             self._cluster.retire(self._going)
             self._cluster.checker.states["nodes removed"] += 1
             self._going = None
-        elif known.leaving:
+        elif node_record.leaving:
             self._operate(lambda operations: operations.remove_node(node, TIMEOUT_MS))
         elif self._healing:
             self._going = None  # no other node could take its replicas
@@ -246,7 +246,7 @@ class Members:
         to a disk that was replaced.
         """
         disks = {node.number: node.store.identity.store_id for node in self._cluster.nodes.values()}
-        if any(disks[known.id.node] != known.id.store for known in image.nodes.values()):
+        if any(disks[node_record.id.node] != node_record.id.store for node_record in image.nodes.values()):
             return False
         for group_id in (CONTROLLER_GROUP, *image.groups):
             leaders = self._cluster.serving(group_id)

@@ -149,9 +149,9 @@ class Invariant:
         if not condition:
             self.violated(what)
 
-    def expect_none(self, found: Findings) -> None:
+    def expect_none(self, findings: Findings) -> None:
         """Raise Violated for the first of the violations that a check of ``testing.history.properties`` has found."""
-        for violation in found.violations:
+        for violation in findings.violations:
             self.violated(violation)
 
     def violated(self, what: str) -> NoReturn:

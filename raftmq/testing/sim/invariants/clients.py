@@ -45,9 +45,9 @@ def first_violation(history: History) -> str:
     history.copies.update(n for n, name in enumerate(history.partitions.names) if name.startswith(f"{LETTERS}/"))
     checks = [check for check in all_checks(BOUNDS) if check.name not in NOT_HERE]
     for check in (*checks, Check("delivered", read_whole, delivered.__doc__ or "")):
-        found = check.run(history)
-        if found.count:
-            return f"{check.statement.partition('. ')[0]} {check.name.replace('-', ' ')}: {found.violations[0]}"
+        findings = check.run(history)
+        if findings.count:
+            return f"{check.statement.partition('. ')[0]} {check.name.replace('-', ' ')}: {findings.violations[0]}"
     return ""
 
 
@@ -85,8 +85,8 @@ class ServedMetadata(Invariant):
         self._write(sight.process, image.version, tuple(sorted(image.nodes)), topics, image.digest())
 
     def _number(self, process: NodeProcess) -> int:
-        for number, known in enumerate(self._processes):
-            if known is process:
+        for number, candidate in enumerate(self._processes):
+            if candidate is process:
                 return number
         self._processes.append(process)
         return len(self._processes) - 1
@@ -96,7 +96,7 @@ class ServedMetadata(Invariant):
     ) -> None:
         info = process.info
         time = self._oracle.new_time()
-        known = time, info.node, self._number(process), info.boot, version, nodes, topics
+        fields = time, info.node, self._number(process), info.boot, version, nodes, topics
         self._oracle.record.metadata.append(
-            Metadata(*known, is_last=False, store=info.store, is_exact=True, digest=digest)
+            Metadata(*fields, is_last=False, store=info.store, is_exact=True, digest=digest)
         )

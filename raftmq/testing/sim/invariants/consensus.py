@@ -89,8 +89,8 @@ class LeaderCompleteness(Invariant):
 
     def saw(self, sight: ReplicaObservation) -> None:
         commits = self._newest.setdefault(sight.group_id, {})
-        known = commits.get(sight.term)
-        if sight.commit and (known is None or known[0] < sight.commit) and sight.commit < len(sight.chains):
+        highest = commits.get(sight.term)
+        if sight.commit and (highest is None or highest[0] < sight.commit) and sight.commit < len(sight.chains):
             commits[sight.term] = (sight.commit, sight.chains[sight.commit])
         if sight.role is Role.LEADER and not sight.was_leader:
             for term, (index, chain) in commits.items():
@@ -192,9 +192,9 @@ class Commit(Invariant):
             self._durable_on_majority(sight)
 
     def _durable_on_majority(self, sight: ReplicaObservation) -> None:
-        known = sight.group.row.memberships
-        in_force = sum(index <= sight.commit for index, _ in known) - 1
-        lacking = [self._lacking(sight, membership) for _, membership in known[max(in_force, 0) :]]
+        memberships = sight.group.row.memberships
+        in_force = sum(index <= sight.commit for index, _ in memberships) - 1
+        lacking = [self._lacking(sight, membership) for _, membership in memberships[max(in_force, 0) :]]
         if all(lacking):
             raise Violated(
                 f"{self.name}: Raft group {sight.group_id}: {sight.group.me} commits index {sight.commit}, {lacking[0]}"
@@ -373,17 +373,17 @@ class Configurations(Invariant):
         replica = (sight.group.me, sight.generation)
         if row.damaged is not None:
             self._started_over.add(replica)
-        known = row.memberships[row.memberships[0][0] == 0 and replica in self._started_over :]
-        memberships = [membership for _, membership in known]
+        indexed_memberships = row.memberships[row.memberships[0][0] == 0 and replica in self._started_over :]
+        memberships = [membership for _, membership in indexed_memberships]
         if memberships == self._seen.get(sight.group_id):
             return
         self._seen[sight.group_id] = memberships
-        terms = [sight.group.node.term_at(index) or Term(0) for index, _ in known]
-        for (one, before), (other, after) in pairwise(zip(memberships, terms, strict=True)):
-            for quorum in _quorums(one) if era(before) == era(after) else ():
+        terms = [sight.group.node.term_at(index) or Term(0) for index, _ in indexed_memberships]
+        for (earlier, before), (other, after) in pairwise(zip(memberships, terms, strict=True)):
+            for quorum in _quorums(earlier) if era(before) == era(after) else ():
                 self.require(
                     all(quorum & rival for rival in _quorums(other)),
-                    f"group {sight.group_id}: {one} and {other} have majorities without a common member",
+                    f"group {sight.group_id}: {earlier} and {other} have majorities without a common member",
                 )
 
 

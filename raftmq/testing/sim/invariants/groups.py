@@ -102,8 +102,14 @@ class EqualGroups(Invariant):
 def _state(machine: GroupsMachine) -> State:
     """Return all state that affects how the next entry is applied."""
     producers = [
-        (known, producer, dict(machine.groups[known[0]].pending.of(known[1])) if known[0] in machine.groups else {})
-        for known, producer in sorted(machine.producers.items(), key=lambda item: item[0])
+        (
+            producer_key,
+            producer,
+            dict(machine.groups[producer_key[0]].pending.of(producer_key[1]))
+            if producer_key[0] in machine.groups
+            else {},
+        )
+        for producer_key, producer in sorted(machine.producers.items(), key=lambda item: item[0])
     ]
     return producers + [
         (

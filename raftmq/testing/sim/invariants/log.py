@@ -224,12 +224,12 @@ class LogStart(Invariant):
         Extents are removed oldest first, so checking the last removed record is enough.
         """
         image = self._histories.metadata()
-        found = image.partition(sight.group_id)
-        if start <= self._histories.deleted_below.get(sight.group_id, 0) or found is None:
+        topic_and_partition = image.partition(sight.group_id)
+        if start <= self._histories.deleted_below.get(sight.group_id, 0) or topic_and_partition is None:
             return
-        if not _is_bound(image, found[0]):
+        if not _is_bound(image, topic_and_partition[0]):
             return
-        topic = found[0]
+        topic = topic_and_partition[0]
         last = history.holding(Offset(start - 1))
         retention_ms, retention_bytes = retention_of(topic)
         if retention_ms and last.wall_ms <= trim.wall_ms - retention_ms:
@@ -284,10 +284,10 @@ class Receipts(Invariant):
     def ended(self, operation: Operation) -> None:
         if not isinstance(operation, Send) or not operation.is_promised or operation.log_index == 0:
             return
-        found = self._replicas(operation.partition)
-        if found is None:
+        group_and_count = self._replicas(operation.partition)
+        if group_and_count is None:
             return
-        group, count = found
+        group, count = group_and_count
         if len(sizes := self._sizes.get(group, {})) > 1 and self._is_resized(operation.partition):
             count = min((size for size, last in sizes.items() if last >= operation.log_index), default=count)
         self.require(

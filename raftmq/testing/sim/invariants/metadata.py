@@ -88,9 +88,10 @@ class Topics(Invariant):
         for (action, name), asked in self._asked.items():
             self._compare(action, name, asked)
         for node in final.nodes:
-            there = {topic.topic_id: topic.name for topic in node.core.controller.image.topics.values()}
+            node_topics = {topic.topic_id: topic.name for topic in node.core.controller.image.topics.values()}
             self.require(
-                there == self._there, f"node {node.number} has the topics {there}, but the log has {self._there}"
+                node_topics == self._there,
+                f"node {node.number} has the topics {node_topics}, but the log has {self._there}",
             )
 
     def _compare(self, action: str, name: str, asked: list[tuple[LogIndex, TopicChange]]) -> None:
@@ -159,10 +160,10 @@ class DeletedStays(Invariant):
 
     def final(self, final: Final) -> None:
         for node in final.nodes:
-            known = node.core.controller.image.groups
+            groups = node.core.controller.image.groups
             for group_id in node.core.replicas.groups:
                 self.require(
-                    group_id == CONTROLLER_GROUP or group_id in known,
+                    group_id == CONTROLLER_GROUP or group_id in groups,
                     f"node {node.number} holds group {group_id}, which belongs to no topic",
                 )
 
@@ -190,13 +191,13 @@ class Incarnations(Invariant):
 
     def final(self, final: Final) -> None:
         for node in final.nodes:
-            known = node.core.controller.image.nodes[node.config.node_id]
+            node_record = node.core.controller.image.nodes[node.config.node_id]
             assert node.process is not None
             info = node.process.info
             self.require(
-                known.id.store == info.store and known.boot_count <= info.boot,
+                node_record.id.store == info.store and node_record.boot_count <= info.boot,
                 f"{node.process.name} has boot count {info.boot} on disk {info.store}, but the metadata has boot count "
-                f"{known.boot_count} on disk {known.id.store}",
+                f"{node_record.boot_count} on disk {node_record.id.store}",
             )
 
 

@@ -49,9 +49,11 @@ class ExclusiveToken(Invariant):
     def final(self, final: Final) -> None:
         self.expect_none(queue_tokens(final.lives))
         for judged in final.queues:
-            said = Counter((settlement.token, settlement.kind) for settlement in judged.history.settlements)
+            settlement_counts = Counter(
+                (settlement.token, settlement.kind) for settlement in judged.history.settlements
+            )
             for settlement in judged.history.settlements:
-                is_repeated = said[settlement.token, settlement.kind] > 1
+                is_repeated = settlement_counts[settlement.token, settlement.kind] > 1
                 if settlement.kind == "extend" or settlement.outcome is Outcome.INFO:
                     continue
                 if settlement.outcome is Outcome.FAIL and is_repeated:
@@ -275,13 +277,13 @@ class EffectivelyOnce(Invariant):
     name = "Q8 effectively once"
 
     def final(self, final: Final) -> None:
-        found = {
+        offsets = {
             (partition, value): offset
             for partition, records in final.read.items()
             for offset, value, _ in records
             if is_result(value)
         }
-        stored: dict[Value, int] = {value: offset for (_, value), offset in found.items()}
+        stored: dict[Value, int] = {value: offset for (_, value), offset in offsets.items()}
         seen = Findings()
         for life in final.lives.queues.values():
             judge_results(life, stored, seen)
@@ -290,15 +292,15 @@ class EffectivelyOnce(Invariant):
             published: dict[Message, int] = {}
             keys: set[tuple[str, int, bytes]] = set()
             for results in final.oracle.results:
-                if results.queue == judged.history.name and self._is_published(results, found):
-                    self._check_entry(judged, results, found)
+                if results.queue == judged.history.name and self._is_published(results, offsets):
+                    self._check_entry(judged, results, offsets)
                     self._check_once(judged, results, published, keys)
             self._check_closed(judged, published)
             if judged.plan.results.share == 1.0:
                 self._check_all(judged, published, keys, final)
 
-    def _is_published(self, results: PublishedResults, found: Offsets) -> bool:
-        at = [found.get((results.partition, value)) for value in results.values]
+    def _is_published(self, results: PublishedResults, offsets: Offsets) -> bool:
+        at = [offsets.get((results.partition, value)) for value in results.values]
         if at[0] is None:
             self.require(
                 at.count(None) == len(at), f"{results}: only some of the output records are published, at offsets {at}"
@@ -310,15 +312,15 @@ class EffectivelyOnce(Invariant):
         )
         return True
 
-    def _check_entry(self, judged: QueueOutcome, results: PublishedResults, found: Offsets) -> None:
+    def _check_entry(self, judged: QueueOutcome, results: PublishedResults, offsets: Offsets) -> None:
         """Check that a worker's output records share a log entry with the acknowledgements of their inputs."""
-        first = found[results.partition, results.values[0]]
+        first = offsets[results.partition, results.values[0]]
         behind, settles = judged.truths[named(results.partition)].together.get(first, (0, ()))
-        said = sorted((op.lease, offset) for op in settles for offset in op.offsets)
+        settled = sorted((op.lease, offset) for op in settles for offset in op.offsets)
         self.require(
-            behind == first + len(results.values) and said == sorted(results.claims),
+            behind == first + len(results.values) and settled == sorted(results.claims),
             f"{results}: the output is published at offset {first}, in an entry that settles the (lease, offset) pairs "
-            f"{said}",
+            f"{settled}",
         )
 
     def _check_once(
@@ -388,14 +390,14 @@ class DeadLetters(Invariant):
     name = "Q9 dead letters"
 
     def final(self, final: Final) -> None:
-        known: set[LetterOf] = set()
+        expected: set[LetterOf] = set()
         for judged in final.queues:
             if judged.plan.settings.has_dead_letters:
                 for partition in final.logs:
                     group = judged.groups.get(named(partition))
                     if group is not None:
-                        known |= self._check(judged, partition, group, final)
-        unknown = sorted(final.letters.keys() - known)
+                        expected |= self._check(judged, partition, group, final)
+        unknown = sorted(final.letters.keys() - expected)
         self.require(not unknown, f"{unknown[:1]}: the message was never parked, but is among the dead letters")
 
     def _check(self, judged: QueueOutcome, partition: Partition, group: Group, final: Final) -> set[LetterOf]:
@@ -410,12 +412,12 @@ class DeadLetters(Invariant):
                 letters or offset not in group.state.parked.offsets or offset in given_up,
                 f"{of}: the message is parked, but was not copied to the dead-letter topic",
             )
-            said = group.routed[offset]
+            routed_count = group.routed[offset]
             most = group.parkings[offset]
             alone = [] if judged.plan.settings.dead_letter_exchange else letters
             self.require(
-                said <= len(letters) and sum(letter.reason not in UNWORKED for letter in alone) <= most,
-                f"{of}: the message was parked {most} times, recorded as copied {said} times, and copied "
+                routed_count <= len(letters) and sum(letter.reason not in UNWORKED for letter in alone) <= most,
+                f"{of}: the message was parked {most} times, recorded as copied {routed_count} times, and copied "
                 f"{len(letters)} times: {letters}",
             )
             original = originals[offset]

@@ -62,22 +62,22 @@ class EvictedRecords:
 def _difference(history: History, segment: RemoteSegment, content: bytes, log_start: Offset) -> str:
     later = (history.entry(LogIndex(index)) for index in range(segment.last_index + 1, len(history.chains)))
     proposed = (
-        commands.decode(one.inline, one.version)
-        for one in later
-        if not one.count and one.version == commands.TIER_VERSION
+        commands.decode(entry.inline, entry.version)
+        for entry in later
+        if not entry.count and entry.version == commands.TIER_VERSION
     )
-    if not any(isinstance(one, commands.OffloadCommand) and one.segment == segment for one in proposed):
+    if not any(isinstance(command, commands.OffloadCommand) and command.segment == segment for command in proposed):
         return "is not named by a committed entry"
     try:
         stored = [
-            decode(one.row, content[one.payload_at : one.payload_at + one.payload_bytes])
+            decode(entry.row, content[entry.payload_at : entry.payload_at + entry.payload_bytes])
             for block in decode_index(content[-index_bytes(segment.blocks) :], segment.index_crc)
-            for one in split_rows(block, content[block.position : block.position + block.rows_bytes], 0)
+            for entry in split_rows(block, content[block.position : block.position + block.rows_bytes], 0)
         ]
     except CorruptEntry as error:
         return f"is damaged: {error}"
     committed = [history.entry(LogIndex(index)) for index in range(segment.first_index, segment.last_index + 1)]
-    if [history.original(one, log_start) for one in stored] != committed:
+    if [history.original(entry, log_start) for entry in stored] != committed:
         return "differs from the committed entries"
     if (stored[0].base_offset, stored[-1].next_offset) != (segment.first_offset, segment.next_offset):
         return "has other offsets than its row in the manifest"

@@ -48,25 +48,29 @@ class StableEnd(Invariant):
         self._partitions: dict[GroupId, _Partition] = {}
 
     def committed(self, sight: ReplicaObservation, entry: LogEntry) -> None:
-        known = self._partitions.setdefault(sight.group_id, _Partition())
+        partition = self._partitions.setdefault(sight.group_id, _Partition())
         if entry.kind is EntryKind.DATA and entry.version == TRANSACTION_VERSION:
             header = types_pb2.BatchHeader.FromString(entry.inline)
             if header.flags & FLAG_CONTROL:
-                known.open.pop(header.producer_id, None)
+                partition.open.pop(header.producer_id, None)
             else:
-                known.open.setdefault(header.producer_id, entry.base_offset)
-        known.ends.append(min(known.open.values(), default=entry.next_offset))
-        if known.ends[-1] < known.ends[-2]:
+                partition.open.setdefault(header.producer_id, entry.base_offset)
+        partition.ends.append(min(partition.open.values(), default=entry.next_offset))
+        if partition.ends[-1] < partition.ends[-2]:
             self.violated(
-                f"group {sight.group_id}: entry {entry.index} moves the last stable offset back to {known.ends[-1]}"
+                f"group {sight.group_id}: entry {entry.index} moves the last stable offset back to {partition.ends[-1]}"
             )
 
     def saw(self, sight: ReplicaObservation) -> None:
         machine = sight.group.machine
-        known = self._partitions.get(sight.group_id)
-        if known is None or not isinstance(machine, PartitionMachine) or machine.applied_index >= len(known.ends):
+        partition = self._partitions.get(sight.group_id)
+        if (
+            partition is None
+            or not isinstance(machine, PartitionMachine)
+            or machine.applied_index >= len(partition.ends)
+        ):
             return
-        stable = known.ends[machine.applied_index]
+        stable = partition.ends[machine.applied_index]
         if machine.last_stable_offset != stable:
             self.violated(
                 f"{sight} has the last stable offset {machine.last_stable_offset} at applied index "
@@ -104,8 +108,8 @@ class Decisions(Invariant):
                 if isinstance(result, Transaction) and result.ended is not None and result.state.is_ending:
                     self._decide(result)
 
-    def _decide(self, known: Transaction) -> None:
-        last = known.ended
+    def _decide(self, transaction: Transaction) -> None:
+        last = transaction.ended
         assert last is not None
         self._ends.add((last.producer_id, last.epoch_after, last.number, last.commit))
         if last.epoch_after > last.epoch or last.number:
@@ -175,8 +179,8 @@ class OneFate(Invariant):
         units = [unit for unit in final.oracle.transactions if unit.acknowledged or unit.offsets]
         if not units:
             return
-        there = {value for records in final.read.values() for _, value, _ in records}
-        counting = [unit for unit in units if _counts(unit, there)]
+        stored = {value for records in final.read.values() for _, value, _ in records}
+        counting = [unit for unit in units if _counts(unit, stored)]
         for partition, logs in final.logs.items():
             final.oracle.counts["messages billed"] += self._check_messages(partition, logs[0], counting)
         counted = self._counted_offsets()
@@ -227,11 +231,11 @@ class OneFate(Invariant):
         return counted
 
 
-def _counts(unit: Unit, there: set[bytes]) -> bool:
+def _counts(unit: Unit, stored: set[bytes]) -> bool:
     """Return whether a transaction is committed.
 
     If its client does not know, this is inferred from its records, of which one was acknowledged.
     """
     if unit.outcome is not Outcome.INFO:
         return unit.outcome is Outcome.OK
-    return any(send.value in there for send, _ in unit.sends)
+    return any(send.value in stored for send, _ in unit.sends)

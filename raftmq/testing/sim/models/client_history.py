@@ -277,10 +277,10 @@ class Oracle:
         """
         self.counts["bounds answered"] += len(answers)
         now = self.new_time()
-        for found in answers:
-            partition = self.record.partitions.of(f"{topic}/{found.partition}")
-            told = Latest(since, now, partition, found.log_start_offset, found.high_watermark, least)
-            self.record.latest.append(told)
+        for offsets in answers:
+            partition = self.record.partitions.of(f"{topic}/{offsets.partition}")
+            latest = Latest(since, now, partition, offsets.log_start_offset, offsets.high_watermark, least)
+            self.record.latest.append(latest)
 
     # -- topics ------------------------------------------------------------------------------------------------------
 

@@ -90,8 +90,8 @@ class HeldLeases:
             self._held[offset] = _HeldLease(answer.lease, tick + lease_ms, len(answer.offsets) == 1)
             if answer.attempt(offset) == 1:
                 self._first_ms[offset] = answer.wall_ms
-            elif (told := answer.first_ms.get(offset, 0)) != self._first_ms[offset]:
-                self.wrong.append(f"offset {offset}: first delivered at {self._first_ms[offset]}, not at {told}")
+            elif (reported_ms := answer.first_ms.get(offset, 0)) != self._first_ms[offset]:
+                self.wrong.append(f"offset {offset}: first delivered at {self._first_ms[offset]}, not at {reported_ms}")
 
     def _retimed(self, op: Retime, offset: int, status: Status, tick: int) -> None:
         held = self._holder(offset, tick)

@@ -73,7 +73,7 @@ class Letter(NamedTuple):
     failures: int
 
 
-def letters_in(entries: Sequence[LogEntry], found: dict[LetterOf, list[Letter]]) -> None:
+def letters_in(entries: Sequence[LogEntry], letters: dict[LetterOf, list[Letter]]) -> None:
     for _, record, _ in stored(entries):
         headers = {header.name.removeprefix(DEAD_LETTER_PREFIX): header.value.decode() for header in record.headers}
         if "group" in headers:
@@ -85,7 +85,7 @@ def letters_in(entries: Sequence[LogEntry], found: dict[LetterOf, list[Letter]])
             letter = Letter(
                 record.key, record.value, headers["reason"], int(headers["attempts"]), int(headers["failures"])
             )
-            found.setdefault(of, []).append(letter)
+            letters.setdefault(of, []).append(letter)
 
 
 # -- queue groups ------------------------------------------------------------------------------------------------------
@@ -243,23 +243,27 @@ def replay(entries: Iterable[LogEntry]) -> QueueLog:
         truth.appended.update(dict.fromkeys(range(entry.base_offset, entry.next_offset), entry.wall_ms))
         for offset, record, _ in stored([entry]):
             _note_record(truth, offset, record)
-        said: set[tuple[QueueId, int]] = set()
+        settled: set[tuple[QueueId, int]] = set()
         command = commands.decode(entry.inline, entry.version) if entry.kind is EntryKind.COMMAND else None
         # The deletion is due to age, size or completed messages, and is not a forced drop at a backlog limit.
         trim = command if isinstance(command, commands.TrimCommand) and not command.makes_room else None
         if trim is not None:
             truth.gone_below = max(truth.gone_below, trim.log_start_offset)
         for op, answer in zip(_ops(entry, command, truth) if answers else (), answers, strict=True):
-            _note(truth, machine, entry, op, answer, said)
+            _note(truth, machine, entry, op, answer, settled)
             if isinstance(op, Drop) and isinstance(answer, Overflowed):
                 group = truth.groups[op.group]
-                mine = {at for at in before[op.group][0] - set(group.state.open) if at < op.below or at in op.offsets}
-                group.dropped |= mine | set(range(frontiers[op.group], op.below))
+                dropped = {
+                    at for at in before[op.group][0] - set(group.state.open) if at < op.below or at in op.offsets
+                }
+                group.dropped |= dropped | set(range(frontiers[op.group], op.below))
                 truth.counts["messages dropped for others of their group"] += answer.records
             elif isinstance(op, Sweep) and isinstance(answer, Swept):
                 group = truth.groups[op.group]
-                known = before.get(op.group, (set(),))[0] | set(range(frontiers.get(op.group, 0), op.below))
-                _record_bulk_removal(truth, group, entry, op, answer, {offset for offset in known if offset < op.below})
+                candidates = before.get(op.group, (set(),))[0] | set(range(frontiers.get(op.group, 0), op.below))
+                _record_bulk_removal(
+                    truth, group, entry, op, answer, {offset for offset in candidates if offset < op.below}
+                )
             elif isinstance(op, Grant) and isinstance(answer, Granted) and answer.lease:
                 group = truth.groups[op.group]
                 group.beside[answer.lease] = holders.get(op.group, set()) & group.state.leases.holders.keys() - {
@@ -269,12 +273,12 @@ def replay(entries: Iterable[LogEntry]) -> QueueLog:
             group = truth.groups.setdefault(queue_id, Group(state))
             if entry.kind is EntryKind.DATA and (done := reserved.get(queue_id, set()) - set(state.open)):
                 group.transacted |= done
-                said |= {(queue_id, offset) for offset in done}
+                settled |= {(queue_id, offset) for offset in done}
                 truth.counts["messages acknowledged in transactions"] += len(done)
             if group.state is state:
                 if trim is not None:
                     _note_trimmed(truth, group, entry, before.get(queue_id, (set(), set()))[0], frontiers.get(queue_id))
-                acked = {at for of, at in said if of == queue_id}
+                acked = {at for of, at in settled if of == queue_id}
                 _note_ends(truth, group, before.get(queue_id, (set(), set())), acked, entry.term)
                 _note_overtaken(truth, group, acked)
                 seen = before.get(queue_id, (set(),))[0] | set(range(frontiers.get(queue_id, 0), state.frontier))
@@ -356,7 +360,7 @@ def _reserved(group: QueueGroup) -> set[int]:
 
 def _note(
     truth: QueueLog, machine: PartitionMachine, entry: LogEntry, op: QueueOp, answer: QueueAnswer,
-    said: set[tuple[QueueId, int]],
+    settled: set[tuple[QueueId, int]],
 ) -> None:  # fmt: skip
     if isinstance(op, Hold):
         truth.counts["records held beside the log"] += isinstance(answer, Done)
@@ -372,7 +376,7 @@ def _note(
             keys = [truth.keys[offset] for offset in answer.offsets if offset in truth.keys]
             truth.counts["messages leased behind one of their key"] += state.is_ordered * (len(keys) - len(set(keys)))
         case Settled() if isinstance(op, Settle):
-            _note_settlements(truth, group, entry, op, answer, said)
+            _note_settlements(truth, group, entry, op, answer, settled)
         case Done() if isinstance(op, Enqueue):
             group.due.update((options.offset, options.deliver_at_ms) for options in op.options if options.deliver_at_ms)
             group.sizes.update((at, size) for at, size in enumerate(op.sizes, op.first) if at not in op.hidden)
@@ -417,7 +421,7 @@ def _note_letter(truth: QueueLog, group: Group, state: QueueGroup, term: Term, o
 
 
 def _note_settlements(
-    truth: QueueLog, group: Group, entry: LogEntry, op: Settle, answer: Settled, said: set[tuple[QueueId, int]]
+    truth: QueueLog, group: Group, entry: LogEntry, op: Settle, answer: Settled, settled: set[tuple[QueueId, int]]
 ) -> None:
     keys = op.processed_keys or [b""] * len(op.offsets)
     for offset, status, key in zip(op.offsets, answer.statuses, keys, strict=True):
@@ -433,7 +437,7 @@ def _note_settlements(
         if group.granted_in.get(op.lease) != entry.term:
             truth.counts["settlements under another leader"] += 1
         if op.kind is SettleKind.ACK:
-            said.add((op.group, offset))
+            settled.add((op.group, offset))
             group.acked[offset, group.seeks] = op.lease, key
             if group.lives.get((op.lease, offset)) != group.life(offset):
                 group.acked_late.add(offset)
@@ -479,13 +483,15 @@ def lives(queue: Queue, truths: Mapping[str, Group]) -> dict[str, Queue]:
             eras[number] = replace(queue, name=name, deliveries=[], settlements=[], left={}, counts={"-": {}})
         return eras[number]
 
-    known = {(partition, *token): life for partition, group in truths.items() for token, life in group.lives.items()}
+    lives_by_token = {
+        (partition, *token): life for partition, group in truths.items() for token, life in group.lives.items()
+    }
     for delivery in queue.deliveries:
-        life = known.get((delivery.partition, delivery.lease, delivery.offset))
+        life = lives_by_token.get((delivery.partition, delivery.lease, delivery.offset))
         if life is not None:
             era(life.era).deliveries.append(delivery._replace(partition=_renamed(delivery.partition, life)))
     for settlement in queue.settlements:
-        life = known.get((settlement.partition, settlement.lease, settlement.offset))
+        life = lives_by_token.get((settlement.partition, settlement.lease, settlement.offset))
         if life is not None:
             era(life.era).settlements.append(replace(settlement, partition=_renamed(settlement.partition, life)))
     for partition, group in truths.items():
@@ -502,8 +508,8 @@ def _renamed(partition: str, life: Life) -> str:
 def _left(group: Group, partition: str, offset: int, how: str, life: Life) -> Left:
     assert how in ENDED
     records = group.state.records
-    found = group.state.parked.get(offset) if life == group.life(offset) else None
-    reason = "" if found is None else found.reason
+    letter = group.state.parked.get(offset) if life == group.life(offset) else None
+    reason = "" if letter is None else letter.reason
     return Left(partition, offset, how, FOREIGN, records.deliveries[offset], records.failures[offset], reason)
 
 
@@ -529,15 +535,17 @@ def judged(
     ``logs`` has all replicas' logs by partition, and ``ids`` is keyed by group name.
     """
     topics = {plan.topic for plan in plans}
-    truths = {partition: replay(found[0]) for partition, found in logs.items() if partition.topic in topics}
+    truths = {
+        partition: replay(replica_logs[0]) for partition, replica_logs in logs.items() if partition.topic in topics
+    }
     deletes = any(plan.settings.retention != "log" for plan in plans)
     result = []
     for plan in plans:
-        mine = {f"{p.topic}/{p.number}": truth for p, truth in truths.items() if p.topic == plan.topic}
+        topic_truths = {f"{p.topic}/{p.number}": truth for p, truth in truths.items() if p.topic == plan.topic}
         number = ids[plan.name]
-        groups = {name: truth.groups[number] for name, truth in mine.items() if number in truth.groups}
+        groups = {name: truth.groups[number] for name, truth in topic_truths.items() if number in truth.groups}
         can_skip = plan.settings.retention == "log" and (forgets or deletes)
-        result.append(QueueOutcome(plan, histories[plan.name], groups, mine, can_skip))
+        result.append(QueueOutcome(plan, histories[plan.name], groups, topic_truths, can_skip))
     return result
 
 

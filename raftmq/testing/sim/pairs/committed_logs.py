@@ -59,14 +59,14 @@ class TopicLogs:
 
 def topic_logs(histories: Histories, name: str = TOPIC) -> list[TopicLogs]:
     """Return the logs of every topic that has had the name, oldest first."""
-    found: dict[int, TopicLogs] = {}
+    logs_by_topic: dict[int, TopicLogs] = {}
     for image in histories.images():
         if (topic := image.topics.get(name)) is not None:
-            logs = found.setdefault(topic.topic_id, TopicLogs(topic))
+            logs = logs_by_topic.setdefault(topic.topic_id, TopicLogs(topic))
             for before, after in zip(logs.topic.partitions, topic.partitions, strict=False):
                 logs.moves += {replica.node for replica in before.replicas} != {r.node for r in after.replicas}
             logs.topic = topic
-    for logs in found.values():
+    for logs in logs_by_topic.values():
         for partition in logs.topic.partitions:
             entries = _entries(histories, partition.group)
             logs.records += _records(partition.partition, entries)
@@ -75,7 +75,7 @@ def topic_logs(histories: Histories, name: str = TOPIC) -> list[TopicLogs]:
             logs.partition_bytes.append(sum(entry.stored_bytes for entry in entries))
             logs.compactions += sum(map(_is_compaction, entries))
             logs.evictions += sum(map(_is_eviction, entries))
-    return list(found.values())
+    return list(logs_by_topic.values())
 
 
 def first_committed_offsets(histories: Histories, topic_id: int) -> dict[int, int]:

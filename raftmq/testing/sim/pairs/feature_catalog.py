@@ -129,9 +129,9 @@ REJECTED: tuple[Pair, ...] = (
 first. If the cluster accepts them, the run uses both features and is judged as usual."""
 
 
-def are_alternatives(one: Feature, other: Feature) -> bool:
+def are_alternatives(feature: Feature, other: Feature) -> bool:
     """Whether the two features are different values of one topic setting, so that no topic can have both."""
-    return any(other.topic_settings.get(name, value) != value for name, value in one.topic_settings.items())
+    return any(other.topic_settings.get(name, value) != value for name, value in feature.topic_settings.items())
 
 
 def pairs_of(features: Collection[Feature]) -> Iterator[Pair]:

@@ -126,15 +126,15 @@ class Checks:
         """
         name = "P3 retention"
         features = self._context.features
-        found = {message for message, _, _ in self._read.records}
-        expected = [(r.message, r.key, r.value) for r in self._live.visible if r.message in found]
+        read_messages = {message for message, _, _ in self._read.records}
+        expected = [(r.message, r.key, r.value) for r in self._live.visible if r.message in read_messages]
         for given, wanted in zip_longest(self._read.records, expected):
             _require(given == wanted, name, f"a reader gets {given} instead of {wanted}")
         may_trim = COMPACT not in features and (self._expires or self._removes_acknowledged)
         for record in self._live.visible:
             is_removable = self._is_compactable(record) or self._is_dropped(record)
             is_removable = is_removable or (may_trim and self._is_trimmed(record))
-            _require(record.message in found or is_removable, name, f"{record} is lost")
+            _require(record.message in read_messages or is_removable, name, f"{record} is lost")
 
     def _table(self) -> None:
         """P4: A key-value view of a compacted topic has the newest value of each key, and no key that was deleted."""

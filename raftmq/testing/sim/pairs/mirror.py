@@ -60,9 +60,11 @@ class RenamingSource:
         bounds = await self._source.bounds(_original(topic), partitions)
         if self._histories is not None and (copy := self._histories.metadata().topics.get(topic.name)):
             allowed = self._histories.deleted_below
-            for one in copy.partitions:
-                if one.partition in bounds:
-                    allowed[one.group] = Offset(max(allowed.get(one.group, 0), bounds[one.partition].start))
+            for partition in copy.partitions:
+                if partition.partition in bounds:
+                    allowed[partition.group] = Offset(
+                        max(allowed.get(partition.group, 0), bounds[partition.partition].start)
+                    )
         return bounds
 
     def read(self, topic: SourceTopic, partition: int, offset: int) -> AsyncGenerator[Slice, None]:
@@ -74,7 +76,9 @@ class RenamingSource:
     async def consumer_groups(self, topics: Collection[str]) -> list[SourceGroup]:
         groups = await self._source.consumer_groups([name.removeprefix(PREFIX) for name in topics])
         return [
-            SourceGroup(PREFIX + name, has_members, {(PREFIX + key[0], key[1]): one for key, one in commits.items()})
+            SourceGroup(
+                PREFIX + name, has_members, {(PREFIX + key[0], key[1]): commit for key, commit in commits.items()}
+            )
             for name, has_members, commits, *_ in groups
         ]
 
@@ -228,14 +232,16 @@ class Mirroring:
         self._context.counts["gaps mirrored"] += sum(copy.ends) - len(copied)
 
     def _check_read(self, read: _Read, logs: TopicLogs) -> None:
-        found = set(read.records)
+        read_records = set(read.records)
         newest = logs.newest()
-        if len(found) < len(read.records) or not found <= set(map(_place, logs.records)):
+        if len(read_records) < len(read.records) or not read_records <= set(map(_place, logs.records)):
             raise Violated(f"P9 mirror: a consumer of the copy read {read.records}, which differs from its log")
         for record in logs.records:
             partition, offset, _ = place = _place(record)
             is_obsolete = record.value is None or newest[partition, record.key] != record
-            if not (place in found or offset < read.starts[partition] or (self._context.compacts and is_obsolete)):
+            if not (
+                place in read_records or offset < read.starts[partition] or (self._context.compacts and is_obsolete)
+            ):
                 raise Violated(f"P9 mirror: a consumer of the copy did not receive the record {place}")
 
 
@@ -257,4 +263,6 @@ async def _read(client: Client, topic: str) -> _Read:
     topic_id = (await client.admin.describe_topic(topic)).topic_id
     async with client.consumer(topic, start="earliest", until="high_watermark", on_trimmed="earliest") as consumer:
         records = [(record.partition, record.offset, message_of(record).id) async for record in consumer]
-    return _Read(topic_id, records, {one.partition: one.log_start_offset for one in await client.list_offsets(topic)})
+    return _Read(
+        topic_id, records, {bounds.partition: bounds.log_start_offset for bounds in await client.list_offsets(topic)}
+    )

@@ -56,11 +56,11 @@ async def unapplied(context: Context) -> str:
     work queue unchanged. Return a description of the first problem, or "".
     """
     image = context.cluster.checker.histories.metadata()
-    own = context.queue_groups()
+    own_settings = context.queue_groups()
     policy, topic = max(image.policies.values(), key=lambda policy: policy.priority), image.topics[TOPIC]
     wanted = decode(policy.definition)["delivery-limit"] + 1
     for group in image.queue_groups_of(topic.topic_id):
-        if group.own_settings != own[group.name]:
+        if group.own_settings != own_settings[group.name]:
             return f"a policy has changed the own settings of queue group {group.name}"
         for partition in topic.partitions:
             for node in context.cluster.serving(partition.group):

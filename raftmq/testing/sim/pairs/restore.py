@@ -35,8 +35,8 @@ def restored_cluster(original: SimCluster, directory: Path, nodes: int, pause_ms
     cluster.run(original.agenda.now)
     cluster.skip(pause_ms * 1000)
     backup = open_backup(directory)
-    for one in backup.manifest.lost:  # The backup has reported them, so restoring it gives them up.
-        cluster.checker.histories.of(GroupId(one.group)).given_up.append(range(one.first_offset, one.next_offset))
+    for loss in backup.manifest.lost:  # The backup has reported them, so restoring it gives them up.
+        cluster.checker.histories.of(GroupId(loss.group)).given_up.append(range(loss.first_offset, loss.next_offset))
     # The random id of a backup determines the ids of the new disks, and a seed must always give the same run.
     backup = replace(backup, manifest=replace(backup.manifest, backup_id=f"{old.seed:032x}"))
     began = datetime.fromtimestamp((WALL_START_MS + cluster.agenda.now // 1000 + pause_ms) // 1000, UTC)
@@ -46,10 +46,10 @@ def restored_cluster(original: SimCluster, directory: Path, nodes: int, pause_ms
         fill(store, backup, restore, NodeId(number))
         for row in store.replicas():
             lost = [entry.index for entry in store.scan_headers(row.generation, row.raft_start) if entry.is_placeholder]
-            known = max(lost, default=LogIndex(row.raft_start - 1))
+            last_lost = max(lost, default=LogIndex(row.raft_start - 1))
             before = original.checker.histories.of(row.group)
             history = cluster.checker.histories.of(row.group)
-            history.note(known, before.entry)
+            history.note(last_lost, before.entry)
             history.given_up += before.given_up
         store.close()
         node.store = store.reopen()

@@ -183,9 +183,9 @@ class PairRun:
         self._stream.check(live, deleted, read)
         if feature_catalog.MIRROR in self._context.features:
             self._mirroring.check(logs)
-        found = {message for message, _, _ in read.records}
+        read_messages = {message for message, _, _ in read.records}
         for record in live.visible:
-            if record.message not in found:
+            if record.message not in read_messages:
                 self._context.counts["records removed"] += 1
                 is_trimmed = record.message.offset < read.starts[record.message.partition]
                 self._context.counts[f"records removed {'from the log start' if is_trimmed else 'by compaction'}"] += 1
@@ -318,13 +318,13 @@ class PairRun:
             if process.node_core is not None:
                 dropped = process.node_core.maintenance.overflows.dropped
                 counts["records dropped for newer ones"] += dropped.total()
-        for one in logs:
-            counts["compactions committed"] += one.compactions
-            counts["evictions committed"] += one.evictions
-            counts["replicas of the topic moved"] += one.moves
-            limit = one.topic.settings.retention_bytes
-            counts["partitions above their retention size"] += sum(0 < limit < size for size in one.partition_bytes)
-            for record in one.records:
+        for log in logs:
+            counts["compactions committed"] += log.compactions
+            counts["evictions committed"] += log.evictions
+            counts["replicas of the topic moved"] += log.moves
+            limit = log.topic.settings.retention_bytes
+            counts["partitions above their retention size"] += sum(0 < limit < size for size in log.partition_bytes)
+            for record in log.records:
                 counts["records in added partitions"] += record.message.partition >= context.plan.partitions
                 number = context.journal.writes[record.message.id].transaction
                 if number is not None and record.is_visible:

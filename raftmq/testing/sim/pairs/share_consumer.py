@@ -66,7 +66,7 @@ class ShareConsumer:
             response = await self._call(ApiKey.SHARE_FETCH, share_session_epoch=epoch, topics=topics, **limits)
             messages = list(_messages(response))
             epoch = epoch + 1
-            context.journal.deliveries += [Delivery(self._group, one, asked, context.now()) for one in messages]
+            context.journal.deliveries += [Delivery(self._group, message, asked, context.now()) for message in messages]
             if not messages or (not self._task.stopping() and rng.random() < 0.1):
                 return
             for message in messages:

@@ -40,7 +40,7 @@ class StreamConsumer:
     async def run(self, task: Task) -> None:
         """Consume until the process is killed."""
         cluster = self._context.cluster
-        process = next(one for one in cluster.clients.values() if one.loop is asyncio.get_running_loop())
+        process = next(client for client in cluster.clients.values() if client.loop is asyncio.get_running_loop())
         while True:
             node = task.rng.choice(sorted(cluster.nodes))
             with suppress(OSError, EOFError):
@@ -95,11 +95,11 @@ class StreamConsumer:
     def check(self, live: TopicLogs, deleted: Sequence[TopicLogs], read: FinalRead) -> None:
         """P5: A connection gets the visible records of one topic in order, and skips none that can still be read."""
         visible, *earlier = (
-            {(one.message.offset, one.message.id) for one in logs.visible} for logs in (live, *deleted)
+            {(record.message.offset, record.message.id) for record in logs.visible} for logs in (live, *deleted)
         )
         readable = {(message.offset, message.id) for message, _, _ in read.records}
         for delivered in filter(None, self._sessions):
-            if any(one[0] >= other[0] for one, other in pairwise(delivered)):
+            if any(previous[0] >= other[0] for previous, other in pairwise(delivered)):
                 raise Violated(f"P5 deliveries: a stream's offsets do not rise in {delivered}")
             if any(places.issuperset(delivered) for places in earlier):
                 continue

@@ -95,10 +95,10 @@ class History:
     def note(self, commit: LogIndex, entry: Callable[[LogIndex], LogEntry]) -> None:
         """Record the entries up to `commit`. `entry` fetches those that are not recorded yet."""
         for index in range(len(self.chains), commit + 1):
-            found = entry(LogIndex(index))
-            self._entries.append(found)
-            self.chains.append(found.chain)
-            self.terms.append(found.term)
+            log_entry = entry(LogIndex(index))
+            self._entries.append(log_entry)
+            self.chains.append(log_entry.chain)
+            self.terms.append(log_entry.term)
 
     def before(self, replica: Replica) -> tuple[list[bytes], list[Term]]:
         """Return the cumulative checksums and the terms of the log entries that precede the start of `replica`'s log.
@@ -160,8 +160,8 @@ class Histories:
 
     def of_partition(self, topic: str, number: int) -> History | None:
         """Return the history of a partition, or None if its topic no longer exists."""
-        found = self.metadata().topics.get(topic)
-        return None if found is None else self.of(found.partitions[number].group)
+        topic_record = self.metadata().topics.get(topic)
+        return None if topic_record is None else self.of(topic_record.partitions[number].group)
 
     def ends(self) -> Iterator[bytes]:
         """Yield a hash of each Raft group's committed entries."""
@@ -193,19 +193,19 @@ class Histories:
 def left_out(entries: Iterable[LogEntry]) -> set[LogIndex]:
     """Return the entries of a whole log that readers do not see: transaction markers, and aborted or open
     transactions."""
-    found: set[LogIndex] = set()
+    indexes: set[LogIndex] = set()
     open_: dict[int, list[LogIndex]] = {}
     for entry in entries:
         if entry.kind is not EntryKind.DATA or entry.version != TRANSACTION_VERSION:
             continue
         header = types_pb2.BatchHeader.FromString(entry.inline)
         if header.flags & FLAG_CONTROL:
-            found.add(entry.index)
+            indexes.add(entry.index)
             ended = open_.pop(header.producer_id, [])
-            found.update(() if header.flags & FLAG_COMMIT else ended)
+            indexes.update(() if header.flags & FLAG_COMMIT else ended)
         else:
             open_.setdefault(header.producer_id, []).append(entry.index)
-    return found.union(*open_.values())
+    return indexes.union(*open_.values())
 
 
 def stored(entries: Sequence[LogEntry]) -> Iterator[tuple[int, types_pb2.Record, Term]]:

@@ -89,8 +89,12 @@ class ResultPublisher:
         Returns False if nothing happened and the message is still held. An earlier request for the message is retried,
         sometimes with different records.
         """
-        known = self._made.get(message.token)
-        attempt = self._new_attempt(message) if known is None or self._task.rng.random() < 0.3 else known
+        previous_attempt = self._made.get(message.token)
+        attempt = (
+            self._new_attempt(message)
+            if previous_attempt is None or self._task.rng.random() < 0.3
+            else previous_attempt
+        )
         done = await self._ask(worker, attempt)
         if self._task.rng.random() < (0.02 if self._task.stopping() else 0.35):
             self._task.oracle.counts["publications repeated"] += 1
@@ -192,7 +196,9 @@ class ResultPublisher:
         self._end(settlements, outcome_of(error))
         return not surely_not
 
-    def _handle_duplicate(self, attempt: _Attempt, settlements: Sequence[Settlement], known: Sequence[int]) -> bool:
+    def _handle_duplicate(
+        self, attempt: _Attempt, settlements: Sequence[Settlement], processed_positions: Sequence[int]
+    ) -> bool:
         """Handle a call that published nothing, because other messages had used some of its deduplication keys."""
         self._task.oracle.counts["publications of work done before"] += 1
         for send in attempt.sends:
@@ -203,8 +209,8 @@ class ResultPublisher:
                 send.answer = Answer.FAILED
                 send.reason = "done before"
         for position, settlement in enumerate(settlements):
-            self._end([settlement], Outcome.OK if position in known else Outcome.FAIL)
-        return len(known) == len(settlements)
+            self._end([settlement], Outcome.OK if position in processed_positions else Outcome.FAIL)
+        return len(processed_positions) == len(settlements)
 
 
 def settlement(message: QueueMessage, kind: str, now: int, results: tuple[bytes, ...] = ()) -> Settlement:

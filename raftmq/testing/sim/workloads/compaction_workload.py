@@ -204,10 +204,10 @@ class CompactionWorkload:
 
     async def _whole(self, channel: SimChannel) -> list[Keyed]:
         at = 0
-        found = list[Keyed]()
+        records = list[Keyed]()
         while True:
             answer = await self._fetch(channel, at, 0)
-            found += self._oracle.keyed_reads[-1].records
+            records += self._oracle.keyed_reads[-1].records
             at = answer.next_offset
             if at >= answer.last_stable_offset:
-                return found
+                return records

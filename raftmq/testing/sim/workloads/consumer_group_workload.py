@@ -120,8 +120,8 @@ class GroupHistory:
     def answered(self, since: int, asked: Collection[Partition], offsets: Mapping[Partition, int]) -> None:
         """Record the response. A partition that is missing from `offsets` has no committed offset."""
         self.counts["committed offsets answered"] += 1
-        found = {named(partition): offset for partition, offset in offsets.items()}
-        self.told.reads.append(Read(since, self.new_time(), found, frozenset(map(named, asked))))
+        named_offsets = {named(partition): offset for partition, offset in offsets.items()}
+        self.told.reads.append(Read(since, self.new_time(), named_offsets, frozenset(map(named, asked))))
 
 
 RETRY_S = 0.2
@@ -138,9 +138,11 @@ class _Calls(RecordedCalls):
         if isinstance(request, groups_pb2.FetchOffsetsRequest):
             question = self._history.asking()
             answer = await super().call(method, request, **options)
-            found = {Partition(committed.topic, committed.partition): committed.offset for committed in answer.offsets}
+            offsets = {
+                Partition(committed.topic, committed.partition): committed.offset for committed in answer.offsets
+            }
             asked = [Partition(topic.topic, number) for topic in request.topics for number in topic.partitions]
-            self._history.answered(question, asked, found)
+            self._history.answered(question, asked, offsets)
             return answer
         return await super().call(method, request, **options)
 
@@ -158,11 +160,13 @@ class _Calls(RecordedCalls):
             self._ended(commits, Answer.UNKNOWN, "CANCELLED")
             raise
         refused = {named(Partition(*key)): reason for key, reason in commit.refused.items()}
-        for one in commits:
-            if (reason := refused.get(one.partition)) is None:
-                self._history.committed(one, Answer.OK)
+        for recorded_commit in commits:
+            if (reason := refused.get(recorded_commit.partition)) is None:
+                self._history.committed(recorded_commit, Answer.OK)
             else:
-                self._history.committed(one, Answer.UNKNOWN if commit.is_doubtful else Answer.FAILED, reason)
+                self._history.committed(
+                    recorded_commit, Answer.UNKNOWN if commit.is_doubtful else Answer.FAILED, reason
+                )
 
     def _ended(self, commits: Sequence[Commit], answer: Answer, reason: str) -> None:
         for commit in commits:
@@ -329,9 +333,9 @@ class Memberships:
         self.plan = plan
         self.cluster = cluster
         oracle = cluster.checker.oracle
-        told = oracle.record.groups[plan.name] = Group(plan.name, at_most_once=plan.commit == "before")
+        group_record = oracle.record.groups[plan.name] = Group(plan.name, at_most_once=plan.commit == "before")
         self.history = GroupHistory(
-            told, oracle.new_time, oracle.counts, cluster.note, self._begins_at_most, plan.is_timely
+            group_record, oracle.new_time, oracle.counts, cluster.note, self._begins_at_most, plan.is_timely
         )
         self.is_over = False
         """Whether the faults are over."""
@@ -443,7 +447,7 @@ class Memberships:
             await task.rest(task.rng.uniform(0.05, 0.4))
             question = self.history.asking()
             try:
-                found = await task.client.groups.committed(self.plan.name, timeout_ms=3_000)
+                committed_offsets = await task.client.groups.committed(self.plan.name, timeout_ms=3_000)
             except UnknownGroup:
                 # A node that is cut off may not know the groups topic yet, so this error is counted but allowed.
                 self.history.counts["groups denied"] += 1
@@ -451,7 +455,7 @@ class Memberships:
             except RaftmqError as error:
                 self.history.counts[f"committed {error.reason}"] += 1
                 continue
-            offsets = {Partition(*key): committed.offset for key, committed in found.items()}
+            offsets = {Partition(*key): committed.offset for key, committed in committed_offsets.items()}
             self.history.answered(question, self.partitions, offsets)
 
     # -- the end -----------------------------------------------------------------------------------------------------
@@ -460,7 +464,10 @@ class Memberships:
         """Return why the consumer group has not recovered after the faults, or an empty string if it has."""
         assemblies = self.cluster.assemblies
         groups = [
-            group for each in assemblies for group in each.coordinator.led_groups() if group.name == self.plan.name
+            group
+            for node_core in assemblies
+            for group in node_core.coordinator.led_groups()
+            if group.name == self.plan.name
         ]
         if len(groups) != 1:
             return f"{len(groups)} nodes coordinate the group"
@@ -481,8 +488,12 @@ class Memberships:
             if owner is None or reads != [owner.member_id]:
                 return f"{key} is assigned to {owner}, but is read by {reads}"
             at = topic.partitions[key.number].group
-            ends = [each.replicas.groups[at].machine.next_offset for each in assemblies if each.replicas.leads(at)]
-            known = group.offsets.get(position)
-            if len(ends) != 1 or known is None or known.position.offset != ends[0]:
-                return f"{key}: the committed offset is {known}, but the leaders' end offsets are {ends}"
+            ends = [
+                node_core.replicas.groups[at].machine.next_offset
+                for node_core in assemblies
+                if node_core.replicas.leads(at)
+            ]
+            committed = group.offsets.get(position)
+            if len(ends) != 1 or committed is None or committed.position.offset != ends[0]:
+                return f"{key}: the committed offset is {committed}, but the leaders' end offsets are {ends}"
         return ""

@@ -91,10 +91,10 @@ class QueueWorkers:
 
     def _befall(self, plan: QueuePlan, fault: WorkerFault) -> None:
         cluster = self._cluster
-        mine = [worker for worker in self._workers if worker[2] is plan and worker[0].is_alive]
-        if self._is_over or not mine:
+        workers = [worker for worker in self._workers if worker[2] is plan and worker[0].is_alive]
+        if self._is_over or not workers:
             return
-        process = mine[fault.pick % len(mine)][0]
+        process = workers[fault.pick % len(workers)][0]
         length = fault.length
         cluster.note("worker", f"{fault.kind} {process.name} for {length}")
         cluster.checker.states[f"workers: {fault.kind}"] += 1
@@ -123,12 +123,14 @@ class QueueWorkers:
         now = self._cluster.agenda.now
         history = self._cluster.checker.oracle.queues[plan.name]
         spoken = {settlement.token for settlement in history.settlements}
-        mine = [
+        deliveries = [
             delivery
             for delivery in history.deliveries
             if delivery.client == process.name and since < delivery.until < now
         ]
-        late = [delivery for delivery in mine if (delivery.partition, delivery.offset, delivery.lease) not in spoken]
+        late = [
+            delivery for delivery in deliveries if (delivery.partition, delivery.offset, delivery.lease) not in spoken
+        ]
         self._cluster.checker.states["leases run out while a worker was stopped"] += len(late)
         process.resume()
 

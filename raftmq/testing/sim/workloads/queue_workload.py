@@ -425,25 +425,25 @@ class Worker(ErraticWorker):
             if await self._publisher.one(self._worker, message):
                 return
             kind = "release"
-        said = settlement(message, kind, self._now())
-        said.alone_us = None if alone_ms is None else 1000 * alone_ms
-        self._history.settlements.append(said)
+        recorded = settlement(message, kind, self._now())
+        recorded.alone_us = None if alone_ms is None else 1000 * alone_ms
+        self._history.settlements.append(recorded)
         counts = self._task.oracle.counts
         key = b""
         if kind == "ack":
             key = self._publisher.key(message) or b"%d" % message.offset
             key = key if self._rng.random() < 0.2 else b""
         try:
-            said.at_end = await self._call(message, kind, alone_ms, key)
+            recorded.at_end = await self._call(message, kind, alone_ms, key)
         except RaftmqError as error:
-            said.outcome = outcome_of(error)
-            counts[f"settlement {error.reason}" + ("" if said.outcome is Outcome.FAIL else " or not")] += 1
+            recorded.outcome = outcome_of(error)
+            counts[f"settlement {error.reason}" + ("" if recorded.outcome is Outcome.FAIL else " or not")] += 1
         else:
-            said.outcome = Outcome.OK
+            recorded.outcome = Outcome.OK
             if kind == "extend" and (left_ms := message.lease_left_ms):  # 0 may be stale if this process was paused
-                said.until = self._now() + left_ms * 1000
+                recorded.until = self._now() + left_ms * 1000
             counts[f"settlement {kind} taken"] += 1
-        said.returned = self._now()
+        recorded.returned = self._now()
 
 
 async def tend(task: Task, plan: QueuePlan, partitions: int, pause_ms: float) -> None:
@@ -483,7 +483,9 @@ async def _tend(task: Task, plan: QueuePlan, kind: str, partitions: int, pause_m
         case "cancel":
             partition = Partition(plan.topic, rng.randrange(partitions))
             offset = rng.randrange(task.oracle.ends.get(partition, 0) + 1)
-            failed = [said for said in task.oracle.queues[plan.name].settlements[-16:] if said.kind == "retry"]
+            failed = [
+                recorded for recorded in task.oracle.queues[plan.name].settlements[-16:] if recorded.kind == "retry"
+            ]
             if failed and rng.random() < 0.5:  # it is delayed too, but not scheduled
                 partition = Partition(plan.topic, int(failed[-1].partition.rpartition("/")[2]))
                 offset = failed[-1].offset

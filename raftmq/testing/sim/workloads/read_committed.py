@@ -67,12 +67,12 @@ async def fetch(channel: SimChannel, partition: Partition, offset: int, way: Rea
     request.max_wait.FromMilliseconds(wait_ms)
     answer = await channel.call(rpc_methods.FETCH, request, timeout_ms=2_000 + wait_ms)
     if way.plain:
-        found = [Found(stored.offset, stored.record.value, 0) for stored in answer.records]
+        records = [Found(stored.offset, stored.record.value, 0) for stored in answer.records]
     else:
-        found = [record for record in _unpacked(answer) if record.offset >= offset]
-    assert all(offset <= record.offset < answer.next_offset for record in found), f"{partition} at {offset}: {answer}"
+        records = [record for record in _unpacked(answer) if record.offset >= offset]
+    assert all(offset <= record.offset < answer.next_offset for record in records), f"{partition} at {offset}: {answer}"
     return Answer(
-        found,
+        records,
         answer.next_offset,
         answer.next_offset >= answer.last_stable_offset,
         answer.last_stable_offset == answer.high_watermark,
@@ -84,7 +84,7 @@ def _unpacked(answer: Any) -> Iterator[Found]:
     """Yield the committed records as Kafka clients do: an aborted transaction spans from its first offset to its
     producer's next marker.
     """
-    coming = sorted((one.first_offset, one.producer_id) for one in answer.aborted)
+    coming = sorted((transaction.first_offset, transaction.producer_id) for transaction in answer.aborted)
     aborted: set[int] = set()
     for batch in answer.batches:
         header = batch.header
@@ -129,7 +129,7 @@ async def follow(task: Task, channels: Sequence[SimChannel], partition: Partitio
 async def read_whole(channel: SimChannel, partition: Partition, way: ReadMode) -> list[Found]:
     """Read a whole partition that has no open transaction. Raises RaftmqError if a fetch fails."""
     at = 0
-    found = list[Found]()
+    records = list[Found]()
     while True:
         try:
             answer = await fetch(channel, partition, at, way)
@@ -137,7 +137,7 @@ async def read_whole(channel: SimChannel, partition: Partition, way: ReadMode) -
             at = int(error.metadata["log_start_offset"])
             continue
         assert answer.is_all, f"{partition}: a transaction is open"
-        found += answer.records
+        records += answer.records
         at = answer.next_offset
         if answer.is_end:
-            return found
+            return records

@@ -142,8 +142,8 @@ class _NamedSender:
         except RaftmqError as error:
             self._task.oracle.counts[f"named {error.reason}"] += 1
             for send in sends:
-                known = self.open.get(send.value)
-                if known is not None and (known[1] is None or error.outcome is not Outcome.NOT_APPLIED):
+                open_send = self.open.get(send.value)
+                if open_send is not None and (open_send[1] is None or error.outcome is not Outcome.NOT_APPLIED):
                     self.open[send.value] = send, error
             return
         whole = protobuf_conversion.receipt(answer.receipt, latency_us=0, attempts=1)

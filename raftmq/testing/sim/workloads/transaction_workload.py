@@ -146,7 +146,9 @@ class TransactionWorkload:
                     )
                 if isinstance(machine, PartitionMachine) and any(state.transaction for _, state in machine.producers):
                     return f"group {group}: an open transaction still holds messages"
-                if isinstance(machine, GroupsMachine) and any(one.pending for one in machine.groups.values()):
+                if isinstance(machine, GroupsMachine) and any(
+                    consumer_group.pending for consumer_group in machine.groups.values()
+                ):
                     return f"group {group}: transactional offset commits are still pending"
                 if isinstance(machine, TransactionsMachine) and machine.unsettled:
                     return f"group {group}: {machine.transactions}"
@@ -157,21 +159,22 @@ class TransactionWorkload:
         agree.
         """
         process = self.cluster.client_process("u-reads")
-        found: dict[Partition, list[Found]] = {}
+        records_by_partition: dict[Partition, list[Found]] = {}
 
         async def read() -> None:
             channels = self._channels(process)
             for partition in self._partitions:
                 for number, way in enumerate(way for way in WAYS if not way.max_bytes):
                     records = await self._until_read(channels[number % len(channels)], partition, way)
-                    first = found.setdefault(partition, records)
+                    first = records_by_partition.setdefault(partition, records)
                     same = [record[:2] for record in records] == [record[:2] for record in first]
                     assert same, f"{partition}: reading with {way} returns {records}, but other reads return {first}"
 
         reading = self.cluster.spawn(process, read())
         self.cluster.expect(limit, reading.done, "the final read of the transactions did not finish")
         return {
-            partition: [(record[0], record[1], record[2]) for record in records] for partition, records in found.items()
+            partition: [(record[0], record[1], record[2]) for record in records]
+            for partition, records in records_by_partition.items()
         }
 
     async def _until_read(self, channel: SimChannel, partition: Partition, way: ReadMode) -> list[Found]:

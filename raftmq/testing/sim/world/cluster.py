@@ -325,8 +325,8 @@ def describe(channel: Channel, frame: Frame) -> str:
         parts.append(f"ack {frame.heartbeat_ack.sequence}/{frame.heartbeat_ack.led_version}")
     for addressed in frame.messages:
         message = addressed.message
-        own: tuple[str, ...] = type(message).__dict__["__slots__"]
-        fields = [f"{name}={_in_brief(value)}" for name in own if (value := getattr(message, name)) is not None]
+        slots: tuple[str, ...] = type(message).__dict__["__slots__"]
+        fields = [f"{name}={_in_brief(value)}" for name in slots if (value := getattr(message, name)) is not None]
         parts.append(f"g{addressed.group} {type(message).__name__} t{message.term} {' '.join(fields)}")
     parts += [f"g{notice.group} leader {notice.leader} t{notice.term} {notice.in_sync}" for notice in frame.notices]
     return "; ".join(parts)

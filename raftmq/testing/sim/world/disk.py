@@ -114,13 +114,13 @@ class SimDriver:
 
         def read() -> None:
             try:
-                found = work()
+                result = work()
             except StorageError as error:
                 lost = DataLoss(f"the requested data cannot be read on this node: {error}")
                 lost.__cause__ = error
                 self._process.post(lambda: None if answer.done() else answer.set_exception(lost))
             else:
-                self._process.post(lambda: None if answer.done() else answer.set_result(found))
+                self._process.post(lambda: None if answer.done() else answer.set_result(result))
 
         self._on_thread(between(self._rng, self._speed.read), read)
         read_back: T = await answer
@@ -189,7 +189,7 @@ class SimDriver:
     def _write(self, rounds: list[Round]) -> None:
         rounds += self._queue  # take everything that was queued before the storage thread started
         self._queue = []
-        ops: list[WriteOp] = [op for each in rounds for op in each.ops]
+        ops: list[WriteOp] = [op for io_round in rounds for op in io_round.ops]
         try:
             if ops:
                 if self._speed.full:
@@ -203,7 +203,7 @@ class SimDriver:
         else:
             if self.trap("written"):
                 return
-            if any(each.must_sync for each in rounds):
+            if any(io_round.must_sync for io_round in rounds):
                 self._on_thread(between(self._rng, self._speed.sync), self._sync, rounds)
             else:
                 self._done(rounds)

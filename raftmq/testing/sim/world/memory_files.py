@@ -84,17 +84,17 @@ class MemoryFiles:
         length = self._rng.randint(*sorted((len(old), len(new))))
         sectors = []
         for at in range(0, length, step):
-            before, after = (each[at : at + step].ljust(step, b"\0") for each in (old, new))
+            before, after = (content[at : at + step].ljust(step, b"\0") for content in (old, new))
             sectors.append(before if before == after else self._rng.choice((before, after, self._rng.randbytes(step))))
         return b"".join(sectors)[:length]
 
     def damage(self, prefix: str, content: bytes, bit: int) -> bool:
         """Permanently flip a bit of `content` in the files whose names begin with `prefix`. Return whether any of them
         holds it."""
-        found = [file for name, file in self._files.items() if name.startswith(prefix) and content in file.content]
-        for file in found:
+        files = [file for name, file in self._files.items() if name.startswith(prefix) and content in file.content]
+        for file in files:
             file.flip(file.content.index(content) + bit // 8 % len(content), 1 << bit % 8)
-        return bool(found)
+        return bool(files)
 
     def flip(self, name: str, position: int, bit: int) -> None:
         """Permanently flip one bit of a file."""

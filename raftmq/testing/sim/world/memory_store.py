@@ -182,7 +182,7 @@ class Image:
 def _state_keys(
     rows: dict[tuple[RowKind, bytes], bytes], kind: RowKind, begin: bytes, end: bytes | None
 ) -> list[bytes]:
-    return sorted(key for found, key in rows if found == kind and begin <= key and (end is None or key < end))
+    return sorted(key for row_kind, key in rows if row_kind == kind and begin <= key and (end is None or key < end))
 
 
 NO_LOG = MemoryLog()
@@ -373,7 +373,7 @@ class MemoryStore:
         log = self._log(generation)
         if first > last:
             return []
-        found: list[LogEntry] = []
+        stored: list[LogEntry] = []
         size = 0
         start = log.position(first)
         stop = log.position(LogIndex(last + 1))
@@ -381,25 +381,25 @@ class MemoryStore:
             generation, first, self._readable(generation, self._as_read(generation, log.entries[start:stop]))
         ):
             size += entry.size
-            if found and size > max_bytes:
-                return found
-            found.append(entry)
-        if len(found) != last - first + 1:
+            if stored and size > max_bytes:
+                return stored
+            stored.append(entry)
+        if len(stored) != last - first + 1:
             raise StorageError(
-                f"a replica's stored log has no entry {first + len(found)} (storage generation {generation}; the read "
+                f"a replica's stored log has no entry {first + len(stored)} (storage generation {generation}; the read "
                 f"requested entries up to {last})"
             )
-        return found
+        return stored
 
     def read_oldest(self, generation: Generation, first: LogIndex, max_bytes: int, max_entries: int) -> list[LogEntry]:
         log = self._log(generation)
-        found = list[LogEntry]()
+        entries = list[LogEntry]()
         at = log.position(first)
         for entry in self._readable(generation, self._as_read(generation, log.entries[at : at + max_entries])):
-            found.append(entry)
+            entries.append(entry)
             if (max_bytes := max_bytes - entry.size) <= 0:
                 break
-        return list(checked(generation, None, found))
+        return list(checked(generation, None, entries))
 
     def read_batches(self, generation: Generation, offset: Offset, end: Offset, max_bytes: int) -> list[BatchRow]:
         log = self._log(generation)
@@ -411,7 +411,7 @@ class MemoryStore:
             expected = None
         else:
             expected = log.batches[at].base_offset
-        found: list[BatchRow] = []
+        batches: list[BatchRow] = []
         size = 0
         found_on_disk = self._as_read(generation, log.batches[at : log.batch_from(end)])
         for entry in self._readable(generation, found_on_disk):
@@ -422,10 +422,10 @@ class MemoryStore:
                 )
             expected = entry.next_offset
             size += len(entry.payload) + len(entry.inline)
-            if expected > end or (found and size > max_bytes):
+            if expected > end or (batches and size > max_bytes):
                 break
-            found.append(BatchRow.of(entry))
-        return found
+            batches.append(BatchRow.of(entry))
+        return batches
 
     @property
     def has_failed(self) -> bool:
@@ -466,7 +466,7 @@ class MemoryStore:
         damaged = payload if payload and flip & 1 else row
         damaged[flip % len(damaged)] ^= 1 << flip % 8
         read = decode_entry(generation, bytes(row), bytes(payload))
-        return [read if each is entry else each for each in entries]
+        return [read if stored is entry else stored for stored in entries]
 
     def offset_at(self, generation: Generation, wall_ms: int) -> Offset | None:
         batches = self._log(generation).batches
@@ -516,7 +516,9 @@ class MemoryStore:
                     self._groups = max(self._groups, row.group + 1)
                 case PutEntries(generation, entries) if entries:
                     self._term = max(self._term, entries[-1].term)
-                    self.tail_sizes.appended(generation, sum(len(each.row) + len(each.payload) for each in entries))
+                    self.tail_sizes.appended(
+                        generation, sum(len(stored.row) + len(stored.payload) for stored in entries)
+                    )
                     if self._disk.damaged:  # the damage was to earlier entries at these indexes
                         self._disk.damaged.difference_update((generation, entry.index) for entry in entries)
         if self._fail_write_next:

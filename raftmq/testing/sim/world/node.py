@@ -86,9 +86,9 @@ class ObservedCore(NodeCore):
             self.told(message)
             return self.end_part(message, timeout_ms)
 
-        def telling(at: GroupId, name: str, known: Transaction) -> Any:
+        def telling(at: GroupId, name: str, transaction: Transaction) -> Any:
             self.decided(at)
-            return tell(at, name, known)
+            return tell(at, name, transaction)
 
         self.transactions._tell = telling  # type: ignore[method-assign]
         self._ends._end = ending  # type: ignore[method-assign]
