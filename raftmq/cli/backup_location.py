@@ -103,8 +103,8 @@ def command_errors() -> Iterator[None]:
         yield
     except AmbiguousPoint as doubt:
         choices = " or ".join(
-            f"--point {one.id} (cluster {one.history}{'' if one.is_complete else ', incomplete'})"
-            for one in doubt.choices
+            f"--point {point.id} (cluster {point.history}{'' if point.is_complete else ', incomplete'})"
+            for point in doubt.choices
         )
         raise CommandError(str(doubt), hint=f"choose with {choices}", code=ExitCode.USAGE) from doubt
     except (NoBackup, StorageRefused) as rejection:

@@ -16,11 +16,11 @@ def transaction_lines(outcomes: Outcomes) -> list[str]:
 
     This can happen if the backup is not a consistent cut across its partitions.
     """
-    found = (
+    sections = (
         (outcomes.partial, "partial: some partitions or consumer groups lack committed transactions of"),
         (outcomes.unverified, "unverified: the backup cannot prove that it has all writes of the last transactions of"),
     )
-    return [f"{text} {', '.join(names)}" for names, text in found if names]
+    return [f"{text} {', '.join(names)}" for names, text in sections if names]
 
 
 def transactions_document(outcomes: Outcomes) -> dict[str, object]:
@@ -30,21 +30,21 @@ def transactions_document(outcomes: Outcomes) -> dict[str, object]:
 
 def missing_lines(missing: Sequence[MissingPartition]) -> list[str]:
     """Return one line per topic and cause, listing the partitions that are missing from a backup."""
-    found: dict[tuple[str, str], list[int]] = {}
-    for one in missing:
-        found.setdefault((one.topic, one.problem), []).append(one.partition)
+    partitions_by_problem: dict[tuple[str, str], list[int]] = {}
+    for absence in missing:
+        partitions_by_problem.setdefault((absence.topic, absence.problem), []).append(absence.partition)
     return [
         f"missing: partition{'' if len(numbers) == 1 else 's'} {', '.join(map(str, numbers))} of {topic}: {why}"
-        for (topic, why), numbers in found.items()
+        for (topic, why), numbers in partitions_by_problem.items()
     ]
 
 
 def lost_lines(lost: Sequence[LostRecords]) -> list[str]:
     """Return one line for each range of offsets that a backup lacks."""
     return [
-        f"lost: offsets {one.first_offset} to {one.next_offset - 1} of partition {one.partition} of {one.topic}, "
+        f"lost: offsets {loss.first_offset} to {loss.next_offset - 1} of partition {loss.partition} of {loss.topic}, "
         "whose tiered objects were missing or damaged"
-        for one in lost
+        for loss in lost
     ]
 
 

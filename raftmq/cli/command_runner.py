@@ -255,7 +255,9 @@ def client_command(function: Callable[..., Work]) -> Callable[..., None]:
     that returns a coroutine, because Ctrl-C would not interrupt a prompt inside the event loop.
     """
     parameters = _parameters(function)
-    shared: dict[str, Any] = {it.name: it.annotation for it in parameters if is_dataclass(it.annotation)}
+    shared: dict[str, Any] = {
+        parameter.name: parameter.annotation for parameter in parameters if is_dataclass(parameter.annotation)
+    }
 
     @functools.wraps(function)
     def command(**options: Any) -> None:
@@ -264,7 +266,9 @@ def client_command(function: Callable[..., Work]) -> Callable[..., None]:
         work = function(**options)
         run(lambda: work)
 
-    target, *others = [_parameters(shared[it.name]) if it.name in shared else [it] for it in parameters]
+    target, *others = [
+        _parameters(shared[parameter.name]) if parameter.name in shared else [parameter] for parameter in parameters
+    ]
     options = list(chain(*others))
     at = -1 if options and options[-1].annotation == JsonOption else len(options)
     options[at:at] = target
@@ -273,8 +277,8 @@ def client_command(function: Callable[..., Work]) -> Callable[..., None]:
 
 
 def _parameters(function: Callable[..., Any]) -> list[inspect.Parameter]:
-    found = inspect.signature(function, eval_str=True).parameters.values()
-    return [parameter.replace(kind=inspect.Parameter.KEYWORD_ONLY) for parameter in found]
+    parameters = inspect.signature(function, eval_str=True).parameters.values()
+    return [parameter.replace(kind=inspect.Parameter.KEYWORD_ONLY) for parameter in parameters]
 
 
 def run(command: Callable[[], Work]) -> None:

@@ -120,8 +120,8 @@ class HostSupervisor:
     def _exited(self) -> Iterator[tuple[NodeId, int]]:
         """Yield the nodes that have exited, each with its exit code or the negative number of the fatal signal."""
         for pid in list(self._running):
-            found, status = os.waitpid(pid, os.WNOHANG)
-            if found:
+            exited_pid, status = os.waitpid(pid, os.WNOHANG)
+            if exited_pid:
                 yield self._running.pop(pid), os.waitstatus_to_exitcode(status)
 
     def _stop_all(self) -> None:

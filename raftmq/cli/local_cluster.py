@@ -230,9 +230,11 @@ class LocalCluster:
         if pid is not None:
             children = process_lookup.children(pid) if self.config.node(node).siblings else []
             _signal_group(pid, signal.SIGKILL)
-            for one in (pid, *children):
-                if not await self._ended(node, one, KILL_MARGIN_MS / 1000):
-                    raise SupervisorError(f"node {node} (pid {one}) did not exit after SIGKILL: its disk may be stuck")
+            for process_id in (pid, *children):
+                if not await self._ended(node, process_id, KILL_MARGIN_MS / 1000):
+                    raise SupervisorError(
+                        f"node {node} (pid {process_id}) did not exit after SIGKILL: its disk may be stuck"
+                    )
         self._forget(node)
 
     def pause(self, node: NodeId) -> None:
@@ -381,8 +383,8 @@ class LocalCluster:
         view = self.config.node(node)
         if view.tls_files is None:
             return PLAIN_TEXT
-        own = NodeTls(view.tls_files, node, view.cluster.cluster, accepts_both=view.cluster.accepts_both)
-        return await own.toward(str(view.client_bind))
+        node_tls = NodeTls(view.tls_files, node, view.cluster.cluster, accepts_both=view.cluster.accepts_both)
+        return await node_tls.toward(str(view.client_bind))
 
     def _arguments(self, node: NodeId) -> list[str]:
         return ["-m", "raftmq", "serve", "--node", str(node), "--config", str(self.config_file)]

@@ -28,45 +28,53 @@ class Verdict:
 
     @property
     def differences(self) -> list[Finding]:
-        return [one for one in self.findings if not one.is_limit]
+        return [finding for finding in self.findings if not finding.is_limit]
 
     @property
     def limits(self) -> list[Finding]:
-        return [replace(one, text=explain(one)) for one in self.findings if one.is_limit]
+        return [replace(finding, text=explain(finding)) for finding in self.findings if finding.is_limit]
 
     @property
     def refused(self) -> list[Finding]:
-        return [one for one in self.differences if one.kind not in self.accepted and ALL_KINDS not in self.accepted]
+        return [
+            finding
+            for finding in self.differences
+            if finding.kind not in self.accepted and ALL_KINDS not in self.accepted
+        ]
 
     def summary(self) -> str:
-        names = _some(one.topic or one.kind for one in self.refused)
+        names = _some(finding.topic or finding.kind for finding in self.refused)
         return f"the copy has {output.plural(len(self.refused), 'difference')} from its source, in {names}"
 
     def silent_topics(self) -> str:
         return f" (no report for {_some(self.confirmation.silent)})" if self.confirmation.silent else ""
 
     def accept_options(self) -> str:
-        return " ".join(f"--accept {kind}" for kind in sorted({one.kind for one in self.refused}))
+        return " ".join(f"--accept {kind}" for kind in sorted({finding.kind for finding in self.refused}))
 
     def document(self) -> dict[str, object]:
         topics = self.confirmation.topics
         return {
             "complete": self.confirmation.is_confirmed and not self.differences,
             "compared": is_compared(topics),
-            "topics": [{key: value for key, value in asdict(one).items() if key != "findings"} for one in topics],
-            "differences": [asdict(one) for one in self.differences],
-            "limits": [asdict(one) for one in self.limits],
+            "topics": [{key: value for key, value in asdict(topic).items() if key != "findings"} for topic in topics],
+            "differences": [asdict(finding) for finding in self.differences],
+            "limits": [asdict(finding) for finding in self.limits],
         }
 
     def render(self, *closing: str) -> RenderableType:
         topics, is_confirmed, _ = self.confirmation
-        rows = [(one.topic, len(one.partitions), f"{one.lag:,}", ago(one.report_age_ms)) for one in topics]
+        rows = [(topic.topic, len(topic.partitions), f"{topic.lag:,}", ago(topic.report_age_ms)) for topic in topics]
         missing = [
-            f"{topic.topic}/{one.partition}: "
-            + (f"unknown ({one.error})" if one.error else f"offsets {one.end_offset} to {one.source_end_offset - 1}")
+            f"{topic.topic}/{partition.partition}: "
+            + (
+                f"unknown ({partition.error})"
+                if partition.error
+                else f"offsets {partition.end_offset} to {partition.source_end_offset - 1}"
+            )
             for topic in topics
-            for one in topic.partitions
-            if one.error or one.lag
+            for partition in topic.partitions
+            if partition.error or partition.lag
         ]
         lines = [
             *_section("Not copied yet:", _shortened(missing)),
@@ -97,7 +105,7 @@ def ago(age_ms: int | None) -> str:
 
 
 def _texts(findings: Iterable[Finding]) -> list[str]:
-    return [f"{one.kind}: {one.text}" for one in findings]
+    return [f"{finding.kind}: {finding.text}" for finding in findings]
 
 
 def _section(title: str, lines: Sequence[str]) -> list[str]:

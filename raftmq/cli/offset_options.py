@@ -108,7 +108,7 @@ class OffsetRanges:
 
     def partitions(self, topic: str) -> list[int]:
         """Return the partitions of a topic for which offsets were collected."""
-        return sorted(partition for found, partition in self._runs if found == topic)
+        return sorted(partition for run_topic, partition in self._runs if run_topic == topic)
 
     def describe(self, topic: str, partition: int) -> str:
         """Format offsets as `` at offset 3`` or `` at offsets 3 to 5, 9``, or as "" if there are none."""

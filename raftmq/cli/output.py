@@ -64,8 +64,8 @@ def size(count: int) -> str:
 
 def nodes(numbers: Iterable[int]) -> str:
     """Format node numbers for a message, as in "node 1" or "nodes 1, 2"."""
-    known = sorted(numbers)
-    return f"node{'' if len(known) == 1 else 's'} {', '.join(map(str, known))}"
+    ordered = sorted(numbers)
+    return f"node{'' if len(ordered) == 1 else 's'} {', '.join(map(str, ordered))}"
 
 
 def span(first: int, after: int) -> str:
@@ -95,7 +95,7 @@ def show_result(document: object, readable: RenderableType, *, as_json: bool) ->
 
 
 def show_list(
-    found: Sequence[T],
+    items: Sequence[T],
     columns: Sequence[str],
     row: Callable[[T], Sequence[object]],
     *,
@@ -105,9 +105,9 @@ def show_list(
 ) -> None:
     """Print the items as a table or as JSON. If there are none, the table is replaced by the notice `nothing`."""
     if as_json:
-        show_json([document(one) for one in found])
-    elif found:
-        show(table("", columns, map(row, found)))
+        show_json([document(item) for item in items])
+    elif items:
+        show(table("", columns, map(row, items)))
     else:
         notice(nothing)
 

@@ -66,8 +66,8 @@ def afterwards(operation: OperationDescription) -> str:
         return "to undo it, set the previous replication factor"
     move = plan.moves[0]
     where = f"{move.topic} {move.partition} --from {move.to_node_id} --to {move.from_node_id}"
-    each = "" if len(plan.moves) == 1 else ", and so on for each of them"
-    return f"to undo it: 'raftmq cluster move-replica {where}'{each}"
+    suffix = "" if len(plan.moves) == 1 else ", and so on for each of them"
+    return f"to undo it: 'raftmq cluster move-replica {where}'{suffix}"
 
 
 def _change(before: str, after: str) -> str:

@@ -76,12 +76,12 @@ def has_ended(pid: int) -> bool:
 
 def children(pid: int) -> list[int]:
     """Return the pids of a process's children, or none if there is no /proc."""
-    found = []
+    child_pids = []
     for file in Path("/proc").glob("[0-9]*/stat"):
         with suppress(OSError):  # the process has ended meanwhile
             if int(file.read_bytes().rpartition(b")")[2].split()[1]) == pid:
-                found.append(int(file.parent.name))
-    return sorted(found)
+                child_pids.append(int(file.parent.name))
+    return sorted(child_pids)
 
 
 def _listening_inodes(port: int) -> set[str]:

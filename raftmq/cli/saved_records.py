@@ -45,11 +45,11 @@ class FileArchive:
     async def save_records(self, topic: str, records: AsyncIterator[Unmatched]) -> None:
         with ExitStack() as stack:
             writers: dict[str, _Write] = {}
-            async for one in records:
-                name = DIVERGED if one.has_diverged else REMOVED
+            async for unmatched in records:
+                name = DIVERGED if unmatched.has_diverged else REMOVED
                 if name not in writers:
                     writers[name] = stack.enter_context(self._writer(topic, name))
-                writers[name](_document(topic, one))
+                writers[name](_document(topic, unmatched))
 
     def save_bindings(self, topic: str, bindings: Sequence[exchanges_pb2.BindRequest]) -> None:
         if bindings:
@@ -80,17 +80,18 @@ class FileArchive:
         return folder
 
 
-def _document(topic: str, found: Unmatched) -> dict[str, object]:
-    record = found.record
+def _document(topic: str, unmatched: Unmatched) -> dict[str, object]:
+    record = unmatched.record
     options = {name: getattr(record, name) for name in ("deliver_at_ms", "expires_at_ms", "priority")}
     return {
         "topic": topic,
-        "partition": found.partition,
-        "offset": found.offset,
+        "partition": unmatched.partition,
+        "offset": unmatched.offset,
         **bytes_field("key", record.key if record.HasField("key") else None),
         **bytes_field("value", record.value if record.HasField("value") else None),
         "headers": [
-            {"name": one.name, **bytes_field("value", None if one.no_value else one.value)} for one in record.headers
+            {"name": header.name, **bytes_field("value", None if header.no_value else header.value)}
+            for header in record.headers
         ],
         "timestamp_ms": record.timestamp_ms,
         "append_time_ms": record.source_append_time_ms,

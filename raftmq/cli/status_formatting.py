@@ -108,9 +108,9 @@ def version_line(version: ClusterVersion, nodes: Sequence[ClusterNodeDescription
     """
     if version.version == _NEW_CLUSTER and not (version.behind or version.unheard or version.hold):
         return ""
-    known = {node.info.node_id: node.max_cluster_version for node in nodes}
+    max_versions = {node.info.node_id: node.max_cluster_version for node in nodes}
     waits = [
-        *(f"node {number} (supports {known[number]})" for number in version.behind if number in known),
+        *(f"node {number} (supports {max_versions[number]})" for number in version.behind if number in max_versions),
         *(f"node {number} (not registered yet)" for number in version.unheard),
     ]
     line = f"cluster version {version.version}"

@@ -36,5 +36,5 @@ def suggestion_for(arguments: Sequence[str]) -> str:
         return _COMMANDS[verb]
     if verb in _WITH_TOPIC_OPTION:
         others = [word for word in others if word.partition("=")[0] not in ("--topic", "-t")]
-    found = (_OPTIONS.get(word.partition("=")[0], "") for word in others)
-    return next((said.format(verb=verb) for said in found if said), "")
+    templates = (_OPTIONS.get(word.partition("=")[0], "") for word in others)
+    return next((template.format(verb=verb) for template in templates if template), "")

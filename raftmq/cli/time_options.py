@@ -58,11 +58,11 @@ def _shown_at(local: datetime) -> datetime:
 
     Python would read a time in the skipped hour as another time, an hour off.
     """
-    found = local.timestamp()
-    if datetime.fromtimestamp(found) - local > timedelta(seconds=1):
-        seconds = range(int(local.replace(fold=1).timestamp()), int(found) + 1)
-        found = seconds[bisect_left(seconds, local, key=datetime.fromtimestamp)]
-    return datetime.fromtimestamp(found, UTC)
+    timestamp = local.timestamp()
+    if datetime.fromtimestamp(timestamp) - local > timedelta(seconds=1):
+        seconds = range(int(local.replace(fold=1).timestamp()), int(timestamp) + 1)
+        timestamp = seconds[bisect_left(seconds, local, key=datetime.fromtimestamp)]
+    return datetime.fromtimestamp(timestamp, UTC)
 
 
 def when_option(text: str | None, option: str) -> When | None:
@@ -96,14 +96,14 @@ def meant_by(digits: str) -> str:
     """
     try:
         if size := _SINCE_1970.get(len(digits)):
-            found = datetime.fromtimestamp(int(digits) // size, UTC)
-            text = found.strftime("%Y-%m-%dT%H:%M:%SZ")
+            moment = datetime.fromtimestamp(int(digits) // size, UTC)
+            text = moment.strftime("%Y-%m-%dT%H:%M:%SZ")
         else:
-            found = datetime.strptime(digits, _TOGETHER.get(len(digits), ""))
-            text = found.strftime("%Y-%m-%d" if len(digits) == len("20260131") else "%Y-%m-%dT%H:%M:%S")
+            moment = datetime.strptime(digits, _TOGETHER.get(len(digits), ""))
+            text = moment.strftime("%Y-%m-%d" if len(digits) == len("20260131") else "%Y-%m-%dT%H:%M:%S")
     except (ValueError, OverflowError):
         return ""
-    return text if found.year in _YEARS else ""
+    return text if moment.year in _YEARS else ""
 
 
 def span(milliseconds: int) -> str:

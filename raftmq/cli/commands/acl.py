@@ -83,11 +83,11 @@ class Resources(Names):
     def named(self) -> list[tuple[str, str]]:
         """Return (resource type, name) for every resource given. Raises typer.BadParameter if there is none."""
         names = {"topic": self.topic, "group": self.group, "exchange": self.exchange, "binding": self.binding}
-        found = [(resource, name) for resource, given in names.items() for name in given or ()]
-        found += [("cluster", "*")] if self.cluster else []
-        if not found:
+        resources = [(resource, name) for resource, given in names.items() for name in given or ()]
+        resources += [("cluster", "*")] if self.cluster else []
+        if not resources:
             raise typer.BadParameter("specify a resource: --topic, --group, --exchange, --binding or --cluster")
-        return found
+        return resources
 
 
 @app.command()
@@ -203,12 +203,12 @@ async def list_rules(
 ) -> None:
     """List ACLs, starting with those that apply to all users ('*')."""
     async with target.look_up() as client:
-        found = await client.admin.list_rules(user)
+        access_rules = await client.admin.list_rules(user)
     if as_json:
-        output.show_json(asdict(found))
+        output.show_json(asdict(access_rules))
         return
-    _explain(found)
-    _show(found.rules, as_json=False)
+    _explain(access_rules)
+    _show(access_rules.rules, as_json=False)
 
 
 @app.command()
@@ -229,16 +229,16 @@ async def check(
     named = resources.named()
     words = _operations(operation)
     async with target.look_up() as client:
-        found = await client.admin.list_rules(user)
+        access_rules = await client.admin.list_rules(user)
     answers = [
-        {"operation": word, "resource": of[0], "name": of[1], "allowed": found.allows(user, word, *of)}
+        {"operation": word, "resource": of[0], "name": of[1], "allowed": access_rules.allows(user, word, *of)}
         for of in named
         for word in words
     ]
     if as_json:
         output.show_json(answers)
     else:
-        _explain(found)
+        _explain(access_rules)
         rows = [(a["operation"], a["resource"], a["name"], "yes" if a["allowed"] else "no") for a in answers]
         output.show(output.table("", ("operation", "resource", "name", "allowed"), rows))
     if not all(answer["allowed"] for answer in answers):
@@ -261,11 +261,11 @@ async def _add(target: Target, rules: Sequence[AccessRule], *, as_json: bool) ->
         _show(await client.admin.add_rules(rules), as_json=as_json)
 
 
-def _explain(found: AccessRules) -> None:
-    if not found.are_enforced:
+def _explain(access_rules: AccessRules) -> None:
+    if not access_rules.are_enforced:
         output.notice("every client that can connect has full access, because cluster.yml has no 'permissions' section")
-    elif found.administrators:
-        output.notice(f"administrators in cluster.yml, with full access: {', '.join(found.administrators)}")
+    elif access_rules.administrators:
+        output.notice(f"administrators in cluster.yml, with full access: {', '.join(access_rules.administrators)}")
 
 
 def _show(rules: Sequence[AccessRule], *, as_json: bool, nothing: str = "no rules") -> None:

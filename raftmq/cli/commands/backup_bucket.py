@@ -132,7 +132,7 @@ def _report(taken: Taken, url: str, *, as_json: bool) -> None:
     point = taken.point
     if as_json:
         sizes = {"partition_count": len(manifest.files) - 1, "stored_bytes": taken.stored_bytes}
-        missing = [asdict(one) for one in manifest.missing]
+        missing = [asdict(absence) for absence in manifest.missing]
         line = json.dumps(
             {"url": url, **_document(point), **sizes, "missing": missing, "lost": list(map(asdict, manifest.lost))}
         )
@@ -154,7 +154,7 @@ async def show_points(location: str, at_ms: int | None, *, as_json: bool) -> Non
 
     with command_errors():
         listed = await list_points(open_bucket(location))
-    points = [one for one in listed if at_ms is None or one.ended_ms <= at_ms]
+    points = [point for point in listed if at_ms is None or point.ended_ms <= at_ms]
     if as_json:
         output.show_json([_document(point) for point in points])
     if not listed:

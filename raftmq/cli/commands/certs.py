@@ -174,7 +174,7 @@ def authority(
 def list_certificates(as_json: JsonOption = False, config: ConfigOption = DEFAULT_CONFIG) -> None:
     """List the certificates in the CA's directory with their expiry dates. Exits with code 1 if any is invalid."""
     folder = CertificateDirectory.of(config)
-    found = list(_found(folder.tls.ca.parent))
+    certificates = list(_found(folder.tls.ca.parent))
     rows = [
         (
             file.name,
@@ -182,11 +182,11 @@ def list_certificates(as_json: JsonOption = False, config: ConfigOption = DEFAUL
             f"{certificate.not_after:%Y-%m-%d %H:%M} UTC",
             certificate.problem() or "valid",
         )
-        for file, certificate in found
+        for file, certificate in certificates
     ]
     table = output.table("", ("FILE", "FOR", "UNTIL", "STATE"), rows)
-    output.show_result([_document(file, certificate) for file, certificate in found], table, as_json=as_json)
-    if any(certificate.problem() for _, certificate in found):
+    output.show_result([_document(file, certificate) for file, certificate in certificates], table, as_json=as_json)
+    if any(certificate.problem() for _, certificate in certificates):
         raise typer.Exit(ExitCode.FAILED)
 
 

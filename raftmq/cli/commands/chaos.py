@@ -137,13 +137,13 @@ def print_schema() -> None:
 @_usage_errors()
 def list_experiments(as_json: JsonOption = False) -> None:
     """List the experiments by kind, with their duration and what a PASS demonstrates."""
-    found = [experiment.load(path) for _, path in sorted(experiment.available().items())]
+    experiments = [experiment.load(path) for _, path in sorted(experiment.available().items())]
     if as_json:
-        output.show_json([listed.model_dump(mode="json") for listed in found])
+        output.show_json([listed.model_dump(mode="json") for listed in experiments])
         return
     output.show(Text(f"Run these five first: {', '.join(catalog.FIRST)}."))
-    width = max(len(listed.name) for listed in found)
-    for kind, members in catalog.by_kind(found).items():
+    width = max(len(listed.name) for listed in experiments)
+    for kind, members in catalog.by_kind(experiments).items():
         table = Table(Column("EXPERIMENT", min_width=width), "SECONDS", "SHOWS", box=None, pad_edge=False)
         for listed in members:
             table.add_row(listed.name, f"{listed.duration + listed.settle:.0f}", Text(listed.shows))
@@ -223,16 +223,16 @@ def run_experiment(
             settings = replace(settings, why_no_packets=packet_filter.prepare())
         try:
             with view.shown():
-                found, events = await engine.run(plan, settings, view)
+                result, events = await engine.run(plan, settings, view)
         except asyncio.CancelledError:
             output.notice(
                 f"interrupted; all faults are healed and all nodes are stopped; the run's files are in {folder}"
             )
             raise
-        page.write(folder / REPORT_FILE, plan, found, events, seed=chosen)
-        if found.level is Level.PASS and not keep_data:
+        page.write(folder / REPORT_FILE, plan, result, events, seed=chosen)
+        if result.level is Level.PASS and not keep_data:
             _drop_data(folder, plan)
-        _show(found, folder, junit_file, as_json=as_json)
+        _show(result, folder, junit_file, as_json=as_json)
 
     run(command)
 
@@ -361,12 +361,12 @@ def check_folder(
     try:
         plan = Experiment.model_validate_json((folder / verdict.EXPERIMENT_FILE).read_text())
         seed = json.loads((folder / verdict.RUN_FILE).read_text())["seed"]
-        found, events = verdict.judge_folder(folder)
+        result, events = verdict.judge_folder(folder)
     except (OSError, ValueError, KeyError) as error:
         raise CommandError(f"{folder} does not contain a readable chaos run: {error}", code=ExitCode.USAGE) from error
-    (folder / VERDICT_FILE).write_text(json.dumps(found.as_json(), indent=1) + "\n")
-    page.write(folder / REPORT_FILE, plan, found, events, seed=seed)
-    _show(found, folder, junit_file, as_json=as_json)
+    (folder / VERDICT_FILE).write_text(json.dumps(result.as_json(), indent=1) + "\n")
+    page.write(folder / REPORT_FILE, plan, result, events, seed=seed)
+    _show(result, folder, junit_file, as_json=as_json)
 
 
 @_usage_errors()
@@ -419,9 +419,9 @@ def _drop_data(folder: Path, plan: Experiment) -> None:
         shutil.rmtree(folder / name, ignore_errors=True)
 
 
-def _show(found: Verdict, folder: Path, junit_file: Path | None, *, as_json: bool) -> None:
+def _show(result: Verdict, folder: Path, junit_file: Path | None, *, as_json: bool) -> None:
     if junit_file is not None:
-        junit.write(junit_file, found)
-    output.show_result(found.as_json() | {"folder": str(folder)}, summary.render(found, folder), as_json=as_json)
-    if found.level is not Level.PASS:
-        raise typer.Exit(_EXIT[found.level])
+        junit.write(junit_file, result)
+    output.show_result(result.as_json() | {"folder": str(folder)}, summary.render(result, folder), as_json=as_json)
+    if result.level is not Level.PASS:
+        raise typer.Exit(_EXIT[result.level])

@@ -220,9 +220,9 @@ async def operations(
         if action is not None:
             _show(await _cancel(client, operation_id), as_json)
             return
-        known = await client.cluster.operations()
+        records = await client.cluster.operations()
     columns = ("#id", "what", "state", "#moves left", "waiting for, or reason")
-    output.show_list(known, columns, _row, as_json=as_json, nothing="no operations yet")
+    output.show_list(records, columns, _row, as_json=as_json, nothing="no operations yet")
 
 
 async def _cancel(client: Client, operation_id: int) -> OperationDescription:

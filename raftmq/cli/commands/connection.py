@@ -38,12 +38,14 @@ async def list_connections(
     The connection with the oldest unacknowledged message comes first, so a hung consumer is at the top.
     """
     async with target.look_up() as client:
-        found = await client.connections.list(protocol=protocol, topic=topic, group=group, containing=text, limit=limit)
-    output.show_list(found.connections, _COLUMNS, _row, as_json=as_json, nothing="no connections")
-    if more := found.total - len(found.connections):
+        listing = await client.connections.list(
+            protocol=protocol, topic=topic, group=group, containing=text, limit=limit
+        )
+    output.show_list(listing.connections, _COLUMNS, _row, as_json=as_json, nothing="no connections")
+    if more := listing.total - len(listing.connections):
         output.notice(f"{more:,} more are not shown: use --max or a filter")
-    if found.unreachable_nodes:
-        output.notice(f"no response from {name_nodes(found.unreachable_nodes)}, so the list may be incomplete")
+    if listing.unreachable_nodes:
+        output.notice(f"no response from {name_nodes(listing.unreachable_nodes)}, so the list may be incomplete")
 
 
 @app.command()
@@ -72,20 +74,20 @@ def close(
     return work()
 
 
-def _row(one: ConnectionDescription) -> tuple[object, ...]:
-    consumed = list(dict.fromkeys(map(_consumed, one.consumers)))
+def _row(connection: ConnectionDescription) -> tuple[object, ...]:
+    consumed = list(dict.fromkeys(map(_consumed, connection.consumers)))
     more = f" and {len(consumed) - CONSUMERS_SHOWN} more" * (len(consumed) > CONSUMERS_SHOWN)
     return (
-        one.id,
-        one.protocol,
-        one.address,
-        output.printable(one.user) or "-",
-        output.printable(one.client_name[:40]) or "-",
+        connection.id,
+        connection.protocol,
+        connection.address,
+        output.printable(connection.user) or "-",
+        output.printable(connection.client_name[:40]) or "-",
         output.printable(", ".join(consumed[:CONSUMERS_SHOWN]) + more) or "-",
-        f"{one.unacknowledged:,}",
-        duration(one.oldest_unacknowledged_ms) if one.unacknowledged else "-",
-        f"{one.published_per_s:,.0f}",
-        f"{one.delivered_per_s:,.0f}",
+        f"{connection.unacknowledged:,}",
+        duration(connection.oldest_unacknowledged_ms) if connection.unacknowledged else "-",
+        f"{connection.published_per_s:,.0f}",
+        f"{connection.delivered_per_s:,.0f}",
     )
 
 

@@ -224,8 +224,8 @@ class _Printer:
 
     async def _print(self, portions: AsyncIterator[Sequence[ConsumedRecord]]) -> None:
         """Print batches of records, each of which comes from one partition."""
-        async for found in portions:
-            records = found if self.maximum is None else found[: self.maximum - self.printed]
+        async for portion in portions:
+            records = portion if self.maximum is None else portion[: self.maximum - self.printed]
             await self.write(b"".join(self.line(record) for record in records))
             self.printed += len(records)
             self.next[records[-1].topic, records[-1].partition] = records[-1].offset + 1

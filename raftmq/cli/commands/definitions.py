@@ -69,7 +69,9 @@ async def apply(
             version = (await call(DESCRIBE_CLUSTER, request)).version.version
         results = await apply_resources(call, resources, version, dry_run=dry_run)
     counts = Counter(result.state for result in results)
-    rows = [{"resource": one.resource.title, "state": one.state.value, "detail": one.detail} for one in results]
+    rows = [
+        {"resource": result.resource.title, "state": result.state.value, "detail": result.detail} for result in results
+    ]
     if as_json:
         output.show_json(rows)
     else:

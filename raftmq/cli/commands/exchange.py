@@ -163,13 +163,13 @@ async def list_exchanges(target: Target, as_json: JsonOption = False) -> None:
 async def describe(target: Target, name: ExchangeArgument, as_json: JsonOption = False) -> None:
     """Show an exchange's type, its alternate exchange and its bindings."""
     async with target.look_up() as client:
-        found = [exchange for exchange in await client.exchanges.list() if exchange.name == name]
-    if not found:
+        matches = [exchange for exchange in await client.exchanges.list() if exchange.name == name]
+    if not matches:
         raise UnknownExchange(f"there is no exchange '{name}'")
     if as_json:
-        output.show_json(_plain(asdict(found[0])))
+        output.show_json(_plain(asdict(matches[0])))
     else:
-        _show_bindings(found)
+        _show_bindings(matches)
 
 
 def _show_bindings(exchanges: Sequence[ExchangeDescription]) -> None:
@@ -203,8 +203,10 @@ async def trace(
 def _show_change(done: str, exchange: ExchangeDescription, as_json: bool) -> None:
     alternate = f", alternate {exchange.alternate}" if exchange.alternate else ""
     count = len(exchange.bindings)
-    said = f"{done}: exchange {exchange.name}, {exchange.kind}{alternate}, {count} binding{'' if count == 1 else 's'}"
-    output.show_result(_plain(asdict(exchange)), said, as_json=as_json)
+    message = (
+        f"{done}: exchange {exchange.name}, {exchange.kind}{alternate}, {count} binding{'' if count == 1 else 's'}"
+    )
+    output.show_result(_plain(asdict(exchange)), message, as_json=as_json)
 
 
 def _row(binding: BindingDescription) -> tuple[str, str]:

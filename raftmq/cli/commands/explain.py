@@ -39,18 +39,18 @@ async def _explain(
     A problem of a `subject` is diagnosed again if this command sees more of the cluster than the nodes do.
     """
     async with target.look_up() as client:
-        found = await ask(client.monitoring)
-    if found.level != "healthy" and subject is not None:
-        found = await _explain_across_broken_links(target, subject) or found
+        explanation = await ask(client.monitoring)
+    if explanation.level != "healthy" and subject is not None:
+        explanation = await _explain_across_broken_links(target, subject) or explanation
     if as_json:
-        output.show_json(asdict(found))
+        output.show_json(asdict(explanation))
     else:
-        output.show(Text(found.cause, style=f"bold {_COLOURS.get(found.level, '')}"))
-        for line in found.evidence:
+        output.show(Text(explanation.cause, style=f"bold {_COLOURS.get(explanation.level, '')}"))
+        for line in explanation.evidence:
             output.say(f"  - {line}")
-        for step in found.steps:
+        for step in explanation.steps:
             output.say(f"  > {step.text}" + f": {step.command}" * bool(step.command))
-    if found.level != "healthy":
+    if explanation.level != "healthy":
         raise typer.Exit(ExitCode.FAILED)
 
 
@@ -66,12 +66,12 @@ async def _explain_across_broken_links(target: Target, subject: Subject) -> Expl
             snapshot = await take_snapshot(client, target.named)
     except RaftmqError:
         return None
-    found = explain_subject(snapshot, subject) if snapshot.find_broken_links(snapshot.views) else None
-    if found is None or found.level.value == "healthy":
+    explanation = explain_subject(snapshot, subject) if snapshot.find_broken_links(snapshot.views) else None
+    if explanation is None or explanation.level.value == "healthy":
         return None
-    link_runbook(found)
-    steps = tuple(NextStep(*step) for step in found.steps)
-    return Explanation(found.level.value, found.cause, tuple(found.evidence), steps)
+    link_runbook(explanation)
+    steps = tuple(NextStep(*step) for step in explanation.steps)
+    return Explanation(explanation.level.value, explanation.cause, tuple(explanation.evidence), steps)
 
 
 @app.command("cluster")

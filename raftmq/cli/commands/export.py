@@ -61,7 +61,7 @@ def export(
     ):
         opened = open_backup(local.directory)
         done = export_topic(opened, topic, file, lambda count: status.update(f"{count:,} records written"))
-    lost = [one for one in opened.manifest.lost if one.topic == topic]
+    lost = [loss for loss in opened.manifest.lost if loss.topic == topic]
     if as_json:
         output.show_json(
             {
@@ -69,7 +69,7 @@ def export(
                 "as_of_ms": opened.manifest.began_ms,
                 "records": done.records,
                 "missing": [asdict(missing) for missing in done.missing],
-                "lost": [asdict(one) for one in lost],
+                "lost": [asdict(loss) for loss in lost],
                 "malformed_batches": [{"partition": number, "offset": offset} for number, offset in done.malformed],
                 **transactions_document(done.outcomes),
             }

@@ -33,10 +33,10 @@ async def list_groups(target: Target, as_json: JsonOption = False) -> None:
     """List the consumer groups that have members or committed offsets."""
     async with target.look_up() as client:
         groups = await client.groups.list()
-        has_shares = not as_json and any(one.settings.is_share for one in await client.queues.list_groups())
+        has_shares = not as_json and any(group.settings.is_share for group in await client.queues.list_groups())
 
-    def row(found: GroupSummary) -> tuple[object, ...]:
-        return found.group, found.members, ", ".join(found.topics)
+    def row(summary: GroupSummary) -> tuple[object, ...]:
+        return summary.group, summary.members, ", ".join(summary.topics)
 
     output.show_list(groups, ("group", "#members", "topics"), row, as_json=as_json, nothing="no groups")
     if has_shares:
@@ -130,13 +130,13 @@ async def commit(
 
 
 def _position(text: str) -> tuple[tuple[str, int], int]:
-    found = _POSITION.fullmatch(text)
-    if found is None:
+    match = _POSITION.fullmatch(text)
+    if match is None:
         raise typer.BadParameter(
             f"'{text}' is not in the form TOPIC/PARTITION=OFFSET, such as orders/0=120",
             param_hint="TOPIC/PARTITION=OFFSET",
         )
-    return (found[1], int(found[2])), int(found[3])
+    return (match[1], int(match[2])), int(match[3])
 
 
 @app.command()

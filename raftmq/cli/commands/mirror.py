@@ -133,8 +133,13 @@ async def _show_progress(mirror: Mirror) -> None:
         while True:
             await asyncio.sleep(pause_s)
             rows = [
-                (name, len(one.copiers), sum(c.copied_records for c in one.copiers), sum(c.lag for c in one.copiers))
-                for name, one in mirror.topics.items()
+                (
+                    name,
+                    len(topic.copiers),
+                    sum(c.copied_records for c in topic.copiers),
+                    sum(c.lag for c in topic.copiers),
+                )
+                for name, topic in mirror.topics.items()
             ]
             copied, lag, now_s = sum(row[2] for row in rows), sum(row[3] for row in rows), time.monotonic()
             rate = max(0, copied - before) / (now_s - before_s)
@@ -171,15 +176,17 @@ async def status(
 ) -> None:
     """Show how far the mirrored topics are behind their sources."""
     async with target.client() as client:
-        found = await describe_topics(Destination(client), await _mirrored(client, topics or ()), last_known=True)
+        mirrored_topics = await describe_topics(
+            Destination(client), await _mirrored(client, topics or ()), last_known=True
+        )
 
     def row(topic: TopicStatus) -> tuple[object, ...]:
-        lag = "unknown" if any(one.error for one in topic.partitions) else f"{topic.lag:,}"
+        lag = "unknown" if any(partition.error for partition in topic.partitions) else f"{topic.lag:,}"
         return topic.topic, len(topic.partitions), lag, ago(topic.report_age_ms), topic.source
 
     columns = ("topic", "#partitions", "#lag", "last report", "source")
-    output.show_list(found, columns, row, as_json=as_json, nothing="no mirrored topics")
-    if differences := sum(not one.is_limit for one in findings_of(found, topics or ["*"])):
+    output.show_list(mirrored_topics, columns, row, as_json=as_json, nothing="no mirrored topics")
+    if differences := sum(not finding.is_limit for finding in findings_of(mirrored_topics, topics or ["*"])):
         output.notice(f"the mirror has reported {output.plural(differences, 'difference')}: see 'raftmq mirror verify'")
 
 
@@ -226,9 +233,9 @@ async def _compare(
     if not confirmation.is_confirmed:  # Only the reports of other topics say why one is quarantined.
         with suppress(RaftmqError):
             others = await describe_topics(
-                destination, [one for one in await _mirrored(client, ()) if one not in names], last_known=True
+                destination, [name for name in await _mirrored(client, ()) if name not in names], last_known=True
             )
-            relayed = (one for one in findings_of(others) if one.topic in names)
+            relayed = (finding for finding in findings_of(others) if finding.topic in names)
             findings = sorted({*findings, *relayed})
     return Verdict(confirmation, findings, accept, is_source_live)
 

@@ -85,20 +85,20 @@ def failback(
             noun, which = CONTENTS[saved.path.name]
             output.say(f"{saved.topic}: saved {output.plural(saved.count, noun)} {which}:")
             print(f"  {saved.path}", flush=True)  # unwrapped, so that it can be copied
-        for one in prepared:
-            if one.full_copy_reason:
+        for topic in prepared:
+            if topic.full_copy_reason:
                 output.say(
-                    f"{one.descent.old.name}: must be emptied and copied in full, because {one.full_copy_reason}"
+                    f"{topic.descent.old.name}: must be emptied and copied in full, because {topic.full_copy_reason}"
                 )
 
     async def finish() -> None:
         if dry_run:
             return
         async with connected() as work:
-            for one in prepared:
-                await work.finish(one)
-                effect = "was emptied" if one.full_copy_reason else "keeps its records"
-                output.say(f"{one.descent.old.name}: {effect}, and is now a mirror")
+            for topic in prepared:
+                await work.finish(topic)
+                effect = "was emptied" if topic.full_copy_reason else "keeps its records"
+                output.say(f"{topic.descent.old.name}: {effect}, and is now a mirror")
         output.say("Start 'raftmq mirror run' with the same topics and clusters to copy the rest.")
 
     run(plan)
@@ -106,7 +106,7 @@ def failback(
         if not yes:
             confirm(f"Make {output.plural(len(planned), 'topic')} read-only in this cluster?")
         run(prepare)
-        if (emptied := sum(bool(one.full_copy_reason) for one in prepared)) and not yes:
+        if (emptied := sum(bool(topic.full_copy_reason) for topic in prepared)) and not yes:
             confirm(f"Delete the records of {output.plural(emptied, 'topic')} in this cluster?")
     return finish()
 

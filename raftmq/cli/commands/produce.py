@@ -318,9 +318,9 @@ class _Sender:
             output.show_json(document | {"offsets": offsets} | scheduled | counts)
         else:
             spread = self.spread()
-            known = f"; {self._duplicates:,} of them were duplicates" if self._duplicates else ""
+            duplicates = f"; {self._duplicates:,} of them were duplicates" if self._duplicates else ""
             output.notice(
-                f"{output.plural(self.acknowledged, 'record')} acknowledged{': ' if spread else ''}{spread}{known}"
+                f"{output.plural(self.acknowledged, 'record')} acknowledged{': ' if spread else ''}{spread}{duplicates}"
             )
             if self._dropped:
                 output.notice(
@@ -375,15 +375,15 @@ async def _rows(sources: list[Path], given: Input, *, quiet: bool = False) -> As
         parser = given.parser(line_reader.noting(source, quiet=quiet))
         number = 0
         async for chunk in line_reader.read_lines([source], given.reading, quiet=quiet):
-            found: list[Row] = []
+            rows: list[Row] = []
             try:
                 for line in chunk:
                     number += 1
-                    found += parser.take(line)
+                    rows += parser.take(line)
             except RowError as error:
-                yield found
+                yield rows
                 raise line_reader.faulty(source, error, number) from None
-            yield found
+            yield rows
         try:
             yield parser.end()
         except RowError as error:

@@ -80,22 +80,30 @@ async def create(
     changes: dict[str, Any] = changes_of(QUEUE_GROUP_SETTINGS, settings or ())
     async with target.client() as client:
         try:
-            known = [found for found in await client.queues.list_groups(name) if found.group == group]
+            existing_groups = [
+                candidate for candidate in await client.queues.list_groups(name) if candidate.group == group
+            ]
             await client.admin.describe_topic(name)
         except UnknownTopic:
-            known = []
+            existing_groups = []
             await client.admin.create_topic(name, retention_ms=0, exist_ok=True)
             output.notice(f"created topic {name}")
-        if known and not exist_ok:
+        if existing_groups and not exist_ok:
             raise CommandError(
                 f"queue group {group} of topic {name} already exists",
                 hint="use 'raftmq queue set' to change its settings, or --exist-ok to ignore this",
                 code=ExitCode.REFUSED,
             )
-        queue = known[0] if known else await client.queues.set_group(name, group, QueueSettings(**changes))
-    said = f"group {group} of topic {name} already exists" if known else f"created group {group} of topic {name}"
-    output.show_result(asdict(queue), said, as_json=as_json)
-    _warn_of_retention(name, {} if known else changes)
+        queue = (
+            existing_groups[0]
+            if existing_groups
+            else await client.queues.set_group(name, group, QueueSettings(**changes))
+        )
+    message = (
+        f"group {group} of topic {name} already exists" if existing_groups else f"created group {group} of topic {name}"
+    )
+    output.show_result(asdict(queue), message, as_json=as_json)
+    _warn_of_retention(name, {} if existing_groups else changes)
 
 
 @app.command("set")
@@ -119,18 +127,18 @@ async def set_group(
     """Create or alter a queue group. Omitted settings stay unchanged, or get their defaults in a new group."""
     changes: dict[str, Any] = changes_of(QUEUE_GROUP_SETTINGS, settings or ())
     async with target.client() as client:
-        known = [found for found in await client.queues.list_groups(name) if found.group == group]
-        present = known[0].settings if known else QueueSettings()
-        version = if_version or (known[0].version if known else 0)
+        existing_groups = [candidate for candidate in await client.queues.list_groups(name) if candidate.group == group]
+        present = existing_groups[0].settings if existing_groups else QueueSettings()
+        version = if_version or (existing_groups[0].version if existing_groups else 0)
         altered = await client.queues.set_group(
             name, group, replace(present, **changes), expected_version=version, validate_only=dry_run
         )
         if dry_run:
             change = {"topic": name, "group": group, "settings": QUEUE_GROUP_SETTINGS.words(changes)}
-            await offer(client, **{"alter_queue_group" if known else "create_queue_group": change})
+            await offer(client, **{"alter_queue_group" if existing_groups else "create_queue_group": change})
     verb = "would be" if dry_run else "is now"
-    said = f"group {group} of topic {name} {verb} at version {altered.version}"
-    output.show_result(asdict(altered), said, as_json=as_json)
+    message = f"group {group} of topic {name} {verb} at version {altered.version}"
+    output.show_result(asdict(altered), message, as_json=as_json)
     _warn_of_retention(name, changes)
 
 
@@ -182,15 +190,15 @@ async def list_groups(
     """List queue groups. For queues that AMQP clients declared, also show the declared name and arguments."""
     async with target.look_up() as client:
         groups = await client.queues.list_groups(name)
-        topics = await client.admin.list_topics() if any(found.group == GROUP for found in groups) else ()
+        topics = await client.admin.list_topics() if any(candidate.group == GROUP for candidate in groups) else ()
     labels = {(topic.name, GROUP): topic.amqp_settings for topic in topics}
 
-    def declared(found: QueueGroupDescription) -> Declaration | None:
-        return from_label(labels.get((found.topic, found.group), ""))
+    def declared(group: QueueGroupDescription) -> Declaration | None:
+        return from_label(labels.get((group.topic, group.group), ""))
 
-    def row(found: QueueGroupDescription) -> tuple[object, ...]:
-        cells = found.topic, found.group, found.version, "yes" if found.settings.paused else "no"
-        return (*cells, "" if (known := declared(found)) is None else in_words(known))[: len(columns)]
+    def row(group: QueueGroupDescription) -> tuple[object, ...]:
+        cells = group.topic, group.group, group.version, "yes" if group.settings.paused else "no"
+        return (*cells, "" if (declaration := declared(group)) is None else in_words(declaration))[: len(columns)]
 
     columns = ["topic", "group", "#version", "paused", *["declared as"] * any(map(declared, groups))]
     output.show_list(
@@ -199,7 +207,7 @@ async def list_groups(
         row,
         as_json=as_json,
         nothing="no queue groups",
-        document=lambda found: asdict(found) | declaration_field(declared(found)),
+        document=lambda group: asdict(group) | declaration_field(declared(group)),
     )
 
 
@@ -215,7 +223,7 @@ async def temporary(
 ) -> None:
     """List the temporary AMQP queues in the nodes' memory, starting with the longest."""
     async with target.look_up() as client:
-        found = await client.queues.list_temporary(text)
+        listing = await client.queues.list_temporary(text)
 
     def row(queue: TemporaryQueue) -> tuple[object, ...]:
         if queue.exclusive:
@@ -228,11 +236,11 @@ async def temporary(
         return output.printable(name), queue.node_id, queue.ready, queue.ready_bytes, queue.consumers, ends_with
 
     columns = ["queue", "#node", "#ready", "#bytes", "#consumers", "ends with"]
-    output.show_list(found.queues, columns, row, as_json=as_json, nothing="no temporary queues")
-    if found.total > len(found.queues):
-        output.notice(f"{found.total - len(found.queues):,} more are not shown")
-    if found.silent_nodes:
-        output.notice(f"no answer from node {', '.join(map(str, found.silent_nodes))}")
+    output.show_list(listing.queues, columns, row, as_json=as_json, nothing="no temporary queues")
+    if listing.total > len(listing.queues):
+        output.notice(f"{listing.total - len(listing.queues):,} more are not shown")
+    if listing.silent_nodes:
+        output.notice(f"no answer from node {', '.join(map(str, listing.silent_nodes))}")
 
 
 @app.command()
@@ -280,9 +288,11 @@ async def describe(target: Target, name: TopicArgument, group: GroupArgument, as
     if declared is not None:
         output.say(f"declared as {in_words(declared)}")
     if policies := " and ".join(filter(None, (described.policy, described.operator_policy))):
-        own = asdict(described.settings)
+        own_settings = asdict(described.settings)
         effective = asdict(described.effective_settings or described.settings)
-        changes = QUEUE_GROUP_SETTINGS.words({key: value for key, value in effective.items() if value != own[key]})
+        changes = QUEUE_GROUP_SETTINGS.words(
+            {key: value for key, value in effective.items() if value != own_settings[key]}
+        )
         output.say(f"policy {policies} applies{': ' if changes else ''}{' '.join(changes)}")
 
 
@@ -541,7 +551,10 @@ async def resume(target: Target, name: TopicArgument, group: GroupArgument, part
     A pause applies to the whole group, so --partition only closes the circuit breaker of that partition.
     """
     async with target.client() as client:
-        paused = any(found.group == group and found.settings.paused for found in await client.queues.list_groups(name))
+        paused = any(
+            candidate.group == group and candidate.settings.paused
+            for candidate in await client.queues.list_groups(name)
+        )
         if paused and partition is None:
             await client.queues.alter_group(name, group, paused=False)
             output.say(f"resumed group {group} of topic {name}")
@@ -596,7 +609,7 @@ async def cancel(
         )
 
 
-def _breaker(one: QueueCounts) -> str:
-    if one.breaker_open_until_ms is not None:
-        return f"open until {moment(one.breaker_open_until_ms)}"
-    return "half-open" if one.breaker_trying else "closed"
+def _breaker(counts: QueueCounts) -> str:
+    if counts.breaker_open_until_ms is not None:
+        return f"open until {moment(counts.breaker_open_until_ms)}"
+    return "half-open" if counts.breaker_trying else "closed"

@@ -185,13 +185,13 @@ class LeasedMessages:
         """Acknowledge, release, retry or dead-letter the messages, and report any duplicates among the deduplication
         `keys`.
         """
-        known = self.decoded()
+        tokens = self.decoded()
         processed = [bytes_of(key) for key in keys]
         async with target.client() as client:
             settled = await client.queues.settle(
                 self.name,
                 self.group,
-                known,
+                tokens,
                 settlement,
                 delay_ms=delay_ms,
                 reason=reason,
@@ -302,9 +302,9 @@ async def extend(
     """Extend the leases (visibility timeouts) of received messages."""
     if lease_ms is not None and lease_ms < LEASE_MS_MIN and not alone:
         raise typer.BadParameter(f"must be at least {LEASE_MS_MIN}ms without --alone", param_hint="--lease")
-    known = held.decoded()
+    tokens = held.decoded()
     async with target.client() as client:
-        held.check(await client.queues.extend(held.name, held.group, known, lease_ms, alone=alone))
+        held.check(await client.queues.extend(held.name, held.group, tokens, lease_ms, alone=alone))
 
 
 def _line(message: QueueMessage, as_json: bool, *, with_token: bool) -> bytes:
@@ -341,23 +341,23 @@ async def peek(
 ) -> None:
     """Show a queue's messages in one delivery state without changing them. By default, dead letters are shown."""
     name = topic_of(name, group)
-    found: list[PeekedMessage] = []
+    peeked: list[PeekedMessage] = []
     more: list[str] = []
     async with target.client() as client:
         topic = await client.admin.describe_topic(name)
         wanted = [item.partition for item in topic.partitions] if partition is None else [partition]
         for number in wanted:
             messages, next_offset = await _peek(client, (name, group, number), state, offset, maximum)
-            found += messages
+            peeked += messages
             more += [] if next_offset is None else [f"--partition {number} --offset {next_offset}"]
     if more:
         output.notice(f"there are more: {', '.join(more)}")
     columns = [*_COLUMNS, *_COLUMNS_OF[state]]
-    if any(envelope_in(item.headers) for item in found):
+    if any(envelope_in(item.headers) for item in peeked):
         at = columns.index("key")
-        columns[at : at + 1] = ["key"] * any(item.key is not None for item in found) + ["exchange", "routing key"]
+        columns[at : at + 1] = ["key"] * any(item.key is not None for item in peeked) + ["exchange", "routing key"]
     output.show_list(
-        found,
+        peeked,
         columns,
         lambda item: [_cell(item, column) for column in columns],
         as_json=as_json,
@@ -370,21 +370,21 @@ async def _peek(
     client: Client, where: tuple[str, str, int], state: State, offset: int, most: int
 ) -> tuple[list[PeekedMessage], int | None]:
     """Return up to `most` messages of a partition, and the offset to continue from, or None at the end."""
-    found: list[PeekedMessage] = []
+    peeked: list[PeekedMessage] = []
     next_offset: int | None = offset
-    while next_offset is not None and len(found) < most:
-        wanted = min(PEEKED_AT_ONCE, most - len(found))
+    while next_offset is not None and len(peeked) < most:
+        wanted = min(PEEKED_AT_ONCE, most - len(peeked))
         messages, next_offset = await client.queues.peek(*where, state, offset=next_offset, max_messages=wanted)
-        found += messages
-    return found, next_offset
+        peeked += messages
+    return peeked, next_offset
 
 
-def _peeked_document(one: PeekedMessage) -> dict[str, object]:
-    document = asdict(one)
-    headers = [{"name": name, **bytes_field("value", value)} for name, value in one.headers]
+def _peeked_document(message: PeekedMessage) -> dict[str, object]:
+    document = asdict(message)
+    headers = [{"name": name, **bytes_field("value", value)} for name, value in message.headers]
     del document["key"], document["value"]
-    document |= envelope_field(one.headers)
-    return {**document, **bytes_field("key", one.key), **bytes_field("value", one.value), "headers": headers}
+    document |= envelope_field(message.headers)
+    return {**document, **bytes_field("key", message.key), **bytes_field("value", message.value), "headers": headers}
 
 
 _COLUMNS = ("#partition", "#offset", "key", "value", "#attempts", "#failures")
@@ -397,27 +397,27 @@ _COLUMNS_OF = {
 TEXT_SHOWN = 40
 
 
-def _cell(one: PeekedMessage, column: str) -> object:
+def _cell(message: PeekedMessage, column: str) -> object:
     match column.removeprefix("#"):
         case "key" | "value" as field:
-            data: bytes | None = getattr(one, field)
+            data: bytes | None = getattr(message, field)
             text = "" if data is None else data[: 4 * TEXT_SHOWN + 4].decode(errors="replace")
             return text if len(text) <= TEXT_SHOWN else f"{text[: TEXT_SHOWN - 3]}..."
         case "exchange" | "routing key" as field:
-            envelope = envelope_in(one.headers)
+            envelope = envelope_in(message.headers)
             if envelope is None:
                 return ""
             if field == "exchange":
                 return envelope.exchange
             return envelope.key
         case "waits":
-            return "behind its key" if one.waiting else ""
+            return "behind its key" if message.waiting else ""
         case "since":
-            return "" if one.parked_at_ms is None else moment(one.parked_at_ms)
+            return "" if message.parked_at_ms is None else moment(message.parked_at_ms)
         case "seconds left":
-            return "" if one.remaining_ms is None else f"{one.remaining_ms / 1000:.1f}"
+            return "" if message.remaining_ms is None else f"{message.remaining_ms / 1000:.1f}"
         case field:
-            return getattr(one, field)
+            return getattr(message, field)
 
 
 PIPED_BY = "raftmq-piped-by"
@@ -574,21 +574,21 @@ async def processed(
     Exits with code 1 if any key is unknown or has been forgotten.
     """
     async with target.client() as client:
-        found = await client.queues.find_processed(name, group, [bytes_of(key) for key in keys])
-    known = [entry.key.decode(errors="surrogateescape") for entry in found]
+        entries = await client.queues.find_processed(name, group, [bytes_of(key) for key in keys])
+    processed_keys = [entry.key.decode(errors="surrogateescape") for entry in entries]
     if as_json:
-        output.show_json([_processed_document(entry) for entry in found])
-    elif found:
+        output.show_json([_processed_document(entry) for entry in entries])
+    elif entries:
         rows = (
             (key, entry.partition, entry.offset, datetime.fromtimestamp(entry.processed_at_ms / 1000, UTC))
-            for key, entry in zip(known, found, strict=True)
+            for key, entry in zip(processed_keys, entries, strict=True)
         )
         output.show(output.table("", ("key", "#partition", "#offset", "processed at"), rows))
-    if missing := sorted(set(keys) - set(known)):
+    if missing := sorted(set(keys) - set(processed_keys)):
         raise CommandError(f"these keys are not recorded as processed: {', '.join(missing)}", code=ExitCode.FAILED)
 
 
-def _processed_document(one: ProcessedKey) -> dict[str, object]:
-    document = asdict(one)
+def _processed_document(entry: ProcessedKey) -> dict[str, object]:
+    document = asdict(entry)
     del document["key"]
-    return {**bytes_field("key", one.key), **document}
+    return {**bytes_field("key", entry.key), **document}

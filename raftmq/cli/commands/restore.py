@@ -161,19 +161,19 @@ def _repair_tier(cluster: ClusterConfig, location: BackupLocation, selection: To
         store = open_tiered_store(cluster.tiered_storage)
         assert store is not None
         with command_errors():
-            async for one in repair(backup, store):
-                repairs.append(one)
+            async for gap in repair(backup, store):
+                repairs.append(gap)
                 output.notice(
-                    f"offsets {one.first_offset} to {one.next_offset - 1} of partition {one.partition} of {one.topic}: "
-                    + ("stored again" if one.is_stored else "the backup lacks them too")
+                    f"offsets {gap.first_offset} to {gap.next_offset - 1} of partition {gap.partition} of {gap.topic}: "
+                    + ("stored again" if gap.is_stored else "the backup lacks them too")
                 )
 
     with command_errors(), location.opened(selection) as local:
         backup = _open(local, selection)
         run(lambda: work(backup))
-    stored = sum(one.is_stored for one in repairs)
+    stored = sum(gap.is_stored for gap in repairs)
     if as_json:
-        output.show_json({**local.document(), "objects": [asdict(one) for one in repairs]})
+        output.show_json({**local.document(), "objects": [asdict(gap) for gap in repairs]})
     else:
         output.console.print(f"stored {output.plural(stored, 'object')} again", markup=False)
     if stored < len(repairs):
@@ -215,7 +215,9 @@ def _show(backup: Backup, done: list[RestoredNode]) -> None:
 def _retained(backup: Backup) -> Iterator[str]:
     """Yield notices of how long topics with time-based retention keep their restored records."""
     topics: dict[int, list[str]] = {}
-    for topic in sorted({held.topic.name: held.topic for held in backup.partitions}.values(), key=lambda one: one.name):
+    for topic in sorted(
+        {held.topic.name: held.topic for held in backup.partitions}.values(), key=lambda topic: topic.name
+    ):
         if topic.settings.deletes and topic.settings.retention_ms:
             topics.setdefault(topic.settings.retention_ms, []).append(topic.name)
     for age_ms, names in sorted(topics.items()):

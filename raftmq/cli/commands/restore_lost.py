@@ -51,8 +51,8 @@ def restore_lost(
     with command_errors(), ExitStack() as opening:  # A download has an event loop of its own, so it comes first.
         local = opening.enter_context(BackupLocation(backup, at, point, key_file, scratch).opened(selection))
         held = {
-            (one.topic.name, int(one.partition.partition)): one
-            for one in open_backup(local.directory, selection).partitions
+            (copy.topic.name, int(copy.partition.partition)): copy
+            for copy in open_backup(local.directory, selection).partitions
         }
         if (topic, partition) not in held:
             raise CommandError(f"the backup does not hold {topic}/{partition}", code=ExitCode.USAGE)
@@ -65,8 +65,8 @@ def restore_lost(
             async with target.during_outage() as client:
                 for copies in newest_first(entries, range(first, last + 1), scratch):
                     restored += await client.cluster.restore_lost_records(topic, partition, copies)
-        said = f"restored {output.plural(restored, 'record')} of {topic}/{partition}"
-        output.show_result({"offsets": restored}, said, as_json=as_json)
+        message = f"restored {output.plural(restored, 'record')} of {topic}/{partition}"
+        output.show_result({"offsets": restored}, message, as_json=as_json)
         if not restored:
             raise CommandError(
                 "either nothing is lost at these offsets, or the backup has no copy of it",

@@ -37,7 +37,7 @@ class TopicSelection:
     @property
     def arguments(self) -> list[str]:
         """The command-line arguments that make this selection."""
-        return [*(f"--only={one}" for one in self.only), *(f"--except={one}" for one in self.excepted)]
+        return [*(f"--only={pattern}" for pattern in self.only), *(f"--except={pattern}" for pattern in self.excepted)]
 
     def check(self, names: Collection[str]) -> None:
         """Raise typer.BadParameter if a pattern matches none of the backup's topics."""

@@ -95,11 +95,11 @@ def sim(
         raise typer.Exit(ExitCode.INTERRUPTED)
 
 
-def _choose(known: Summary, number: int, start: int | None, *, resume: bool) -> Sequence[int]:
+def _choose(summary: Summary, number: int, start: int | None, *, resume: bool) -> Sequence[int]:
     first = start or 0
     if resume:
-        return [seed for seed in range(first, first + number) if not known.has(seed)]
-    return known.next_seeds(number) if start is None else range(first, first + number)
+        return [seed for seed in range(first, first + number) if not summary.has(seed)]
+    return summary.next_seeds(number) if start is None else range(first, first + number)
 
 
 def _run(seeds: Sequence[int], jobs: int, summary: Summary, file: Results) -> bool:
@@ -126,15 +126,15 @@ def _interruptible() -> Iterator[Callable[[], bool]]:
 
     def note(number: int, frame: FrameType | None) -> None:
         received.append(number)
-        for each in signals:
-            signal.signal(each, before[each])
+        for signal_number in signals:
+            signal.signal(signal_number, before[signal_number])
 
-    before = {each: signal.signal(each, note) for each in signals}
+    before = {signal_number: signal.signal(signal_number, note) for signal_number in signals}
     try:
         yield lambda: bool(received)
     finally:
-        for each in signals:
-            signal.signal(each, before[each])
+        for signal_number in signals:
+            signal.signal(signal_number, before[signal_number])
 
 
 def _show(summary: Summary, recorded: Summary) -> None:

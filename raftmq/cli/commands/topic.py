@@ -72,7 +72,7 @@ async def search(
     the matches.
     """
     async with target.look_up() as client:
-        found = await client.monitoring.search_records(
+        result = await client.monitoring.search_records(
             name,
             text,
             key=None if key is None else os.fsencode(key),
@@ -80,11 +80,11 @@ async def search(
             newest=newest,
             limit=limit,
         )
-    for record in found.records:
+    for record in result.records:
         sys.stdout.buffer.write(json_line(record))
     sys.stdout.flush()
-    more = ", and there may be more" if found.is_partial else ""
-    output.notice(f"{output.plural(len(found.records), 'record')} of {found.searched:,} searched{more}")
+    more = ", and there may be more" if result.is_partial else ""
+    output.notice(f"{output.plural(len(result.records), 'record')} of {result.searched:,} searched{more}")
 
 
 @app.command()
@@ -118,10 +118,10 @@ async def create(
     done = "there is" if exist_ok else "created"
     async with target.client() as client:
         if "," in name:
-            wanted = [NewTopic(one, partitions, replicas, changes, groups) for one in name.split(",")]
+            wanted = [NewTopic(topic_name, partitions, replicas, changes, groups) for topic_name in name.split(",")]
             topics = await client.admin.create_topics(wanted, exist_ok=exist_ok)
-            said = "\n".join(f"{done} {_summary(topic)}" for topic in topics)
-            output.show_result([asdict(topic) for topic in topics], said, as_json=as_json)
+            message = "\n".join(f"{done} {_summary(topic)}" for topic in topics)
+            output.show_result([asdict(topic) for topic in topics], message, as_json=as_json)
             return
         topic = await client.admin.create_topic(
             name, partitions=partitions, replication_factor=replicas, queue_groups=groups, exist_ok=exist_ok, **changes
@@ -323,10 +323,12 @@ async def producers(
 ) -> None:
     """Show the state that each partition keeps about idempotent producers in order to detect duplicates."""
     async with target.client() as client:
-        found = await client.admin.describe_producers(name, partition or (), producer_id=producer_id, limit=limit + 1)
+        descriptions = await client.admin.describe_producers(
+            name, partition or (), producer_id=producer_id, limit=limit + 1
+        )
     nothing = f"no partition of {name} has any idempotent producers"
-    output.show_list(found[:limit], PRODUCER_COLUMNS, _producer_row, as_json=as_json, nothing=nothing)
-    if len(found) > limit:
+    output.show_list(descriptions[:limit], PRODUCER_COLUMNS, _producer_row, as_json=as_json, nothing=nothing)
+    if len(descriptions) > limit:
         output.notice(f"there are more than {limit}; use --max or --partition to see the others")
 
 
@@ -376,7 +378,7 @@ def delete_records(
             bounds = await client.list_offsets(name, partition or None, appended_at=time)
             kept_from = position if isinstance(position, int) else None
             starts = await client.admin.delete_records(name, {p.partition: _kept_from(p, kept_from) for p in bounds})
-        rows = [(found.partition, found.log_start_offset, starts[found.partition]) for found in bounds]
+        rows = [(offsets.partition, offsets.log_start_offset, starts[offsets.partition]) for offsets in bounds]
         document = [dict(zip(("partition", "before", "after"), row, strict=True)) for row in rows]
         table = output.table("", ("#partition", "#began at", "#begins at"), rows)
         output.show_result(document, table, as_json=as_json)
@@ -416,10 +418,10 @@ def _summary(topic: TopicDescription) -> str:
 
     Settings whose default depends on the cluster are omitted.
     """
-    own = [setting for setting in TOPIC_SETTINGS if setting.default or not setting.zero_is_default]
+    shown_settings = [setting for setting in TOPIC_SETTINGS if setting.default or not setting.zero_is_default]
     words = [
         f"{setting.name}={setting.text(getattr(topic, setting.name))}"
-        for setting in own
+        for setting in shown_settings
         if getattr(topic, setting.name) != setting.default
     ]
     is_limited = topic.deletes and (topic.retention_ms or topic.retention_bytes)

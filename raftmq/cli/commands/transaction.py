@@ -26,13 +26,13 @@ async def list_transactions(
 ) -> None:
     """List the transactional ids, starting with the transaction that has been open longest."""
     async with target.look_up() as client:
-        found = await client.transactions.list(*[state] if state else [])
+        listings = await client.transactions.list(*[state] if state else [])
 
     def row(entry: TransactionSummary) -> tuple[object, ...]:
         return entry.id, entry.state, _open_for(entry.open_ms), f"{entry.producer_id}/{entry.producer_epoch}"
 
     columns = ("id", "state", "#open for", "#producer/epoch")
-    output.show_list(found, columns, row, as_json=as_json, nothing="no transactions")
+    output.show_list(listings, columns, row, as_json=as_json, nothing="no transactions")
 
 
 @app.command()
@@ -40,22 +40,22 @@ async def list_transactions(
 async def describe(target: Target, id: IdArgument, as_json: JsonOption = False) -> None:
     """Show the partitions and consumer groups of an open transaction, and when it times out."""
     async with target.look_up() as client:
-        found = await client.transactions.describe(id)
-    lines = [f"{found.id}: {found.state}"]
-    if found.open_ms is not None:
-        left_s = max(0, found.timeout_ms - found.open_ms) / 1000
+        details = await client.transactions.describe(id)
+    lines = [f"{details.id}: {details.state}"]
+    if details.open_ms is not None:
+        left_s = max(0, details.timeout_ms - details.open_ms) / 1000
         lines[0] += (
-            f" for {_open_for(found.open_ms)}; if its application does not end it, it is aborted in {left_s:,.0f} s"
+            f" for {_open_for(details.open_ms)}; if its application does not end it, it is aborted in {left_s:,.0f} s"
         )
-    if found.started_at_ms is not None:
+    if details.started_at_ms is not None:
         lines.append(
-            f"started at {moment(found.started_at_ms)}, by producer {found.producer_id}/{found.producer_epoch}"
+            f"started at {moment(details.started_at_ms)}, by producer {details.producer_id}/{details.producer_epoch}"
         )
-    if found.partitions:
-        lines.append("partitions: " + ", ".join(f"{topic}/{number}" for topic, number in found.partitions))
-    if found.groups:
-        lines.append("offsets of consumer groups: " + ", ".join(found.groups))
-    output.show_result(asdict(found), "\n".join(lines), as_json=as_json)
+    if details.partitions:
+        lines.append("partitions: " + ", ".join(f"{topic}/{number}" for topic, number in details.partitions))
+    if details.groups:
+        lines.append("offsets of consumer groups: " + ", ".join(details.groups))
+    output.show_result(asdict(details), "\n".join(lines), as_json=as_json)
 
 
 @app.command()

@@ -62,7 +62,7 @@ def verify(
         return
     try:
         with output.notices.status(escape(f"reading {directory}")):
-            reports = [check(one) for one in (path, *process_directories(path).values())]
+            reports = [check(data_directory) for data_directory in (path, *process_directories(path).values())]
     except StorageRefused as error:
         raise CommandError(str(error), code=ExitCode.USAGE) from error
     is_sound = all(report.is_sound for report in reports)

@@ -52,14 +52,14 @@ async def alter(target: Target, name: NameArgument, default_queue_type: Annotate
 async def list_virtual_hosts(target: Target, as_json: JsonOption = False) -> None:
     """List the virtual hosts, with the prefix of their topic and exchange names."""
     async with target.look_up() as client:
-        found = await client.admin.list_virtual_hosts()
+        vhosts = await client.admin.list_virtual_hosts()
 
     def row(vhost: VirtualHostDescription) -> tuple[object, ...]:
         queue_type = vhost.default_queue_type or QueueType.CLASSIC.value
         return output.printable(vhost.name), vhost.prefix, vhost.topics, vhost.exchanges, queue_type
 
     columns = ("virtual host", "prefix", "#topics", "#exchanges", "default queue type")
-    output.show_list(found, columns, row, as_json=as_json, nothing="no virtual hosts")
+    output.show_list(vhosts, columns, row, as_json=as_json, nothing="no virtual hosts")
 
 
 @app.command()

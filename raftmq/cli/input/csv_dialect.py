@@ -55,17 +55,21 @@ def layout_of(lines: Sequence[str], key: str | None, delimiter: str | None, *, f
         above, delimiter = 1, delimiter or mark[1]
     if len(lines) == above:
         return None
-    blanks = {one: _has_blanks(lines[above:], one) for one in ([delimiter] if delimiter else DELIMITERS)}
-    tables: _Tables = {one: _whole_rows(lines, one, above, blanks=bool(blanks[one])) for one in blanks}
-    if not final and any(not rows and _goes_on(lines[above], one) for one, rows in tables.items()):
+    blanks = {
+        candidate: _has_blanks(lines[above:], candidate) for candidate in ([delimiter] if delimiter else DELIMITERS)
+    }
+    tables: _Tables = {
+        candidate: _whole_rows(lines, candidate, above, blanks=bool(blanks[candidate])) for candidate in blanks
+    }
+    if not final and any(not rows and _goes_on(lines[above], candidate) for candidate, rows in tables.items()):
         return None
     header = above
     if key is not None:
-        found = _header_line(tables, key, final=final)
-        if found is None:
+        header_line = _header_line(tables, key, final=final)
+        if header_line is None:
             return None
-        header = found
-        tables = {one: [row for row in rows if row.line >= header] for one, rows in tables.items()}
+        header = header_line
+        tables = {candidate: [row for row in rows if row.line >= header] for candidate, rows in tables.items()}
     chosen = _by_columns(tables, lambda among: _likeliest(among, blanks, key), final=final)
     if chosen is None or (blanks[chosen] is None and not final):
         return None
@@ -144,16 +148,18 @@ def _by_columns(tables: _Tables, choose: Callable[[_Tables], str], *, final: boo
     If several do, `choose` picks one. Returns None if more lines are needed. Raises RowError.
     """
     plain = next(iter(tables))
-    several = [one for one, rows in tables.items() if rows and len(rows[0].fields) > 1]
+    several = [candidate for candidate, rows in tables.items() if rows and len(rows[0].fields) > 1]
     if not several:
         return plain if tables[plain] or final else None
     if several == [plain]:
         return plain
-    if not final and any(len(tables[one]) == 1 for one in several):
+    if not final and any(len(tables[candidate]) == 1 for candidate in several):
         return None
-    alike = [one for one in several if all(_fits(row, tables[one][0]) for row in tables[one][1:])]
+    alike = [
+        candidate for candidate in several if all(_fits(row, tables[candidate][0]) for row in tables[candidate][1:])
+    ]
     if len(alike) > 1:
-        return choose({one: tables[one] for one in alike}) if final else None
+        return choose({candidate: tables[candidate] for candidate in alike}) if final else None
     if alike:
         return alike[0]
     return _by_most_rows(tables, several, plain)
@@ -177,8 +183,12 @@ def _fits(row: _Row, header: _Row) -> bool:
 
 def _by_most_rows(tables: _Tables, several: Sequence[str], plain: str) -> str:
     """Return the delimiter for which the most rows have as many fields as the header. Raises RowError if none fits."""
-    fitting = {one: sum(_fits(row, tables[one][0]) for row in tables[one][1:]) for one in several}
-    best = max(several, key=lambda one: (fitting[one], one == plain, len(tables[one][0].fields)))
+    fitting = {
+        candidate: sum(_fits(row, tables[candidate][0]) for row in tables[candidate][1:]) for candidate in several
+    }
+    best = max(
+        several, key=lambda candidate: (fitting[candidate], candidate == plain, len(tables[candidate][0].fields))
+    )
     header, *rows = tables[best]
     if fitting[best] or best == plain:
         return best
@@ -194,10 +204,13 @@ def _by_most_rows(tables: _Tables, several: Sequence[str], plain: str) -> str:
 def _likeliest(tables: _Tables, blanks: Mapping[str, bool | None], key: str | None) -> str:
     """Choose the most likely of several delimiters that fit. Raises RowError on a tie."""
     torn = {
-        one: (*_torn(rows, has_blanks=bool(blanks[one])), key is not None and find(rows[0].fields, key) is None)
-        for one, rows in tables.items()
+        candidate: (
+            *_torn(rows, has_blanks=bool(blanks[candidate])),
+            key is not None and find(rows[0].fields, key) is None,
+        )
+        for candidate, rows in tables.items()
     }
-    best = [one for one in tables if torn[one] == min(torn.values())]
+    best = [candidate for candidate in tables if torn[candidate] == min(torn.values())]
     if len(best) == 1 or "\t" in best:  # tabs in text would not line up in every row
         return best[0] if len(best) == 1 else "\t"
     first = next(iter(tables.values()))[0]
@@ -235,13 +248,15 @@ def _has_blanks(lines: Sequence[str], delimiter: str) -> bool | None:
     behind = re.compile(rf'{re.escape(delimiter)}( ?)("(?:[^"]|"")*"?|[^{re.escape(delimiter)}\r\n]*)')
     is_header = True
     for line in lines:
-        found = [(bool(blank), text) for blank, text in behind.findall(line)]
-        told = [has_blank for has_blank, text in found if text and (has_blank or not text.startswith('"'))]
-        if found and is_header and not (told and all(told)):
+        field_starts = [(bool(blank), text) for blank, text in behind.findall(line)]
+        blank_flags = [
+            has_blank for has_blank, text in field_starts if text and (has_blank or not text.startswith('"'))
+        ]
+        if field_starts and is_header and not (blank_flags and all(blank_flags)):
             return False
-        if not is_header and told:
-            return all(told)
-        is_header = is_header and not found
+        if not is_header and blank_flags:
+            return all(blank_flags)
+        is_header = is_header and not field_starts
     return False if is_header else None
 
 
@@ -257,14 +272,14 @@ def given(lines: Iterable[str]) -> Iterator[str]:
 
 def _whole_rows(lines: Sequence[str], delimiter: str, above: int, *, blanks: bool) -> list[_Row]:
     """Parse the non-empty rows, stopping at the first that is incomplete or invalid with this delimiter."""
-    found = []
+    rows = []
     reader = csv.reader(given(lines[above:]), strict=True, delimiter=delimiter, skipinitialspace=blanks)
     at = above
     try:
         for fields in reader:
             if any(field.strip() for field in fields):
-                found.append(_Row(at, fields))
+                rows.append(_Row(at, fields))
             at = above + reader.line_num
     except (IncompleteRow, csv.Error):
         pass
-    return found
+    return rows

@@ -94,14 +94,14 @@ class CsvTable:
 
     def end(self) -> list[dict[str, str]]:
         """Return the last rows, at the end of the file. Raises RowError if a quoted field has not ended."""
-        found = self._begin(final=True) if self._layout is None and self._head else []
+        rows = self._begin(final=True) if self._layout is None and self._head else []
         if self._undecided:
-            found += self._decide_quoting(final=True)
+            rows += self._decide_quoting(final=True)
         if self._begun:
             raise RowError(f"the file ends within a quoted field{self._since()}{_QUOTING_HINT}")
         if self._empty_rows:
             self._note(f"skipped {self._empty_rows:,} empty rows")
-        return found
+        return rows
 
     def _begin(self, *, final: bool) -> list[dict[str, str]]:
         """Buffer the first lines until the CSV dialect is detected, and then return their rows."""
@@ -117,14 +117,14 @@ class CsvTable:
         above = "".join(line for line in self._head[: self._layout.skipped] if not SEP_LINE.fullmatch(line))
         if title := above.strip(f"{self._layout.delimiter} \r\n"):
             self._note(f"the header is line {self._layout.skipped + 1}; skipping the text above it: {title[:60]!r}")
-        found = []
+        rows = []
         head = self._head[self._layout.skipped :]
         self._head = []
         self._line = self._layout.skipped
         for text in head:
             self._line += 1
-            found += self._next(text)
-        return found
+            rows += self._next(text)
+        return rows
 
     def _next(self, text: str) -> list[dict[str, str]]:
         if self._quoting == "auto" and (self._undecided or '"' in text):
@@ -161,12 +161,12 @@ class CsvTable:
             self._note(f"reading quotes as ordinary characters because of line {first}; --quoting csv overrides this")
             self._dialect = _dialect(self._layout, quoting)
         self._quoting = quoting
-        found = []
+        rows = []
         self._line = first - 1
         for text in held:
             self._line += 1
-            found += self._parse(text)
-        return found
+            rows += self._parse(text)
+        return rows
 
     def _parse(self, text: str) -> list[dict[str, str]]:
         if text.startswith(_MARK) and not self._begun and not self._exact:

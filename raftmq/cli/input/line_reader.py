@@ -46,10 +46,10 @@ async def read_lines(
             async for chunk in _chunks(file, unpacks=unpacks, note=note):
                 if not (unpacks or reading.exact) and lines.is_new and chunk.startswith(_GZIP):
                     note("the input looks like gzip, but is sent unchanged; decompress it with gunzip -c")
-                for found in lines.feed(chunk):
-                    yield found
-            for found in lines.end():
-                yield found
+                for batch in lines.feed(chunk):
+                    yield batch
+            for batch in lines.end():
+                yield batch
         except RowError as error:
             raise faulty(file, error) from None
 
@@ -64,18 +64,18 @@ async def _check_encoding(file: Path, reading: ReadOptions, *, unpacks: bool) ->
     number = 0
     try:
         async for chunk in _chunks(file, unpacks=unpacks):
-            for found in lines.feed(chunk):
-                check_utf8(found, number)
-                number += len(found)
-        for found in lines.end():
-            check_utf8(found, number)
+            for batch in lines.feed(chunk):
+                check_utf8(batch, number)
+                number += len(batch)
+        for batch in lines.end():
+            check_utf8(batch, number)
     except RowError as error:
         raise faulty(file, error) from None
 
 
 def noting(file: Path, *, quiet: bool = False) -> Note:
     """Return a function that prints notices about `file`, such as its detected format, unless `quiet` is set."""
-    return lambda said: None if quiet else output.notice(f"{file}: {said}")
+    return lambda message: None if quiet else output.notice(f"{file}: {message}")
 
 
 def faulty(file: Path, error: RowError, line: int | None = None) -> CommandError:
@@ -114,9 +114,9 @@ class _PrefixedStream:
         self._read = read
 
     def read(self, size: int, /) -> bytes:
-        found = self._head[:size] or self._read(size)
+        chunk = self._head[:size] or self._read(size)
         self._head = self._head[size:]
-        return found
+        return chunk
 
     def seek(self, _: int, /) -> int:
         raise io.UnsupportedOperation

@@ -47,8 +47,8 @@ Note = Callable[[str], None]
 class RowError(ValueError):
     """A line cannot be parsed as a row. The message says why."""
 
-    def __init__(self, said: str, line: int | None = None) -> None:
-        super().__init__(said)
+    def __init__(self, message: str, line: int | None = None) -> None:
+        super().__init__(message)
         self.line = line
         """The one-based line number, or None for the line that was read last."""
 
@@ -69,10 +69,10 @@ def encoding_of(name: str) -> str:
     """Return the canonical name of a text encoding. Raises LookupError if it is unknown or not a text encoding."""
     with contextlib.suppress(UnicodeError):
         b"x".decode(name)
-    found = codecs.lookup(name).name
-    if found.replace("_", "-") in _UNFIT:
+    codec = codecs.lookup(name).name
+    if codec.replace("_", "-") in _UNFIT:
         raise LookupError(name)
-    return found.removesuffix("-sig")
+    return codec.removesuffix("-sig")
 
 
 def bytes_of(argument: str) -> bytes:
@@ -307,12 +307,12 @@ def _line_end(text: bytearray, searched: int, *, final: bool) -> bytes | None:
     A lone CR ends the line after a complete row, as on old Macs. Otherwise it belongs to a quoted field or to JSON
     whitespace. The first `searched` bytes are known to contain no line ending.
     """
-    found = _CR_OR_LF.search(text, searched)
-    if found is None or (found.end() == len(text) and found[0] != b"\n" and not final):
+    match = _CR_OR_LF.search(text, searched)
+    if match is None or (match.end() == len(text) and match[0] != b"\n" and not final):
         return None
-    if found[0] == b"\n" or text[found.end() : found.end() + 1] == b"\n":
+    if match[0] == b"\n" or text[match.end() : match.end() + 1] == b"\n":
         return b"\n"
-    return b"\r" if _is_whole(bytes(text[: found.start()])) else b"\n"
+    return b"\r" if _is_whole(bytes(text[: match.start()])) else b"\n"
 
 
 def _is_whole(row: bytes) -> bool:

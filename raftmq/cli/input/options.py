@@ -76,10 +76,10 @@ def delimiter_of(text: str | None) -> str | None:
     """Parse --delimiter. Raises BadParameter."""
     if text is None:
         return None
-    found = text.replace("\\t", "\t")
-    if len(found) != 1 or found in ' "\r\n\0':
+    delimiter = text.replace("\\t", "\t")
+    if len(delimiter) != 1 or delimiter in ' "\r\n\0':
         raise typer.BadParameter("must be one character, such as ';' or '\\t'", param_hint="--delimiter")
-    return found
+    return delimiter
 
 
 HeaderOption = Annotated[

@@ -65,8 +65,8 @@ def separator_of(text: str) -> bytes:
 def split(line: bytes, separator: bytes) -> Row:
     """Split a line into key and value; a line without the separator has no key."""
     if separator:
-        key, found, value = line.partition(separator)
-        if found:
+        key, matched_separator, value = line.partition(separator)
+        if matched_separator:
             return key, value
     return None, line
 

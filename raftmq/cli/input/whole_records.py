@@ -45,14 +45,15 @@ def parse(line: bytes) -> WholeRecord:
         raise RowError("a record needs the field value or value_base64")
     headers = fields.get("headers", [])
     if not (
-        isinstance(headers, list) and all(isinstance(one, dict) and isinstance(one.get("name"), str) for one in headers)
+        isinstance(headers, list)
+        and all(isinstance(header, dict) and isinstance(header.get("name"), str) for header in headers)
     ):
         raise RowError("headers must be a list of objects with a name and a value")
     return WholeRecord(
         _bytes(fields, "value"),
         _bytes(fields, "key"),
         _number(fields, "partition"),
-        [(one["name"], _bytes(one, "value") or b"") for one in headers if one["name"] not in SEAL_HEADERS],
+        [(header["name"], _bytes(header, "value") or b"") for header in headers if header["name"] not in SEAL_HEADERS],
         _number(fields, "timestamp_ms") or None,
         _number(fields, "deliver_at_ms") or 0,
         _number(fields, "expires_at_ms") or 0,

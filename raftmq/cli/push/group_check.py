@@ -20,11 +20,13 @@ RETRY_FOR_DAYS = ("attempts_max=100", "backoff_max_ms=1h")
 
 async def check_group(client: Client, topic: str, group: str, *, creates: bool) -> None:
     """Raise CommandError if the group is missing and `creates` is not set."""
-    found = next((one for one in await client.queues.list_groups(topic) if one.group == group), None)
-    if found is None and not creates:
+    description = next(
+        (candidate for candidate in await client.queues.list_groups(topic) if candidate.group == group), None
+    )
+    if description is None and not creates:
         raise missing_group(topic, group)
-    found = found or await _create(client, topic, group)
-    if 0 <= (span_ms := retry_span_ms(found)) < SHORT_RETRIES_MS:
+    description = description or await _create(client, topic, group)
+    if 0 <= (span_ms := retry_span_ms(description)) < SHORT_RETRIES_MS:
         command = join(("raftmq", "queue", "set", topic, group, *RETRY_FOR_DAYS))
         span = format_duration(round(span_ms, -3), "ms")
         output.notice(f"a message that keeps failing is given up after about {span}; to retry for days, run: {command}")
@@ -53,7 +55,7 @@ async def _create(client: Client, topic: str, group: str) -> QueueGroupDescripti
     """Create the group by polling it, which needs only the permission to read, and wait until all leaders know it."""
     async with client.queue(topic, group, prefetch=1) as worker:
         await worker.polled(CREATE_MS)
-    found, partitions = await RetryPolicy().call(
+    description, partitions = await RetryPolicy().call(
         lambda: client.queues.describe_group(topic, group),
         lambda error: isinstance(error, UnknownQueueGroup),
         timeout_ms=CREATE_MS,
@@ -63,4 +65,4 @@ async def _create(client: Client, topic: str, group: str) -> QueueGroupDescripti
         f"created the queue group {group}, which starts with the {backlog:,} messages that the topic already has; "
         "--no-create prevents that"
     )
-    return found
+    return description

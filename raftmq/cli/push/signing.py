@@ -117,11 +117,11 @@ def headers_of(message: QueueMessage, secrets: Sequence[bytes], time_s: int, con
         "raftmq-offset": str(message.offset),
         "raftmq-attempt": str(message.attempt),
     }
-    own = [(name.lower(), value) for name, value in reversed(message.headers)]  # the first of a name wins
-    for name, value in own:
+    message_headers = [(name.lower(), value) for name, value in reversed(message.headers)]  # the first of a name wins
+    for name, value in message_headers:
         if name in _FORWARDED and len(value) <= HEADER_MAX and _FORWARDED[name].fullmatch(value):
             headers[name] = value.decode().strip()
-    for name, key in (("raftmq-key", message.key), (ROUTING_KEY, dict(own).get(ROUTING_KEY))):
+    for name, key in (("raftmq-key", message.key), (ROUTING_KEY, dict(message_headers).get(ROUTING_KEY))):
         if key is not None and len(encoded := quote(key, safe="")) <= HEADER_MAX:
             headers[name] = encoded
     if message.value is None:

@@ -60,5 +60,5 @@ def forget() -> None:
 
 def received() -> int:
     """Return the status of the current task's latest request, or 0 if none has arrived."""
-    found = _STATUS.match(_head.get())
-    return int(found[1]) if found else 0
+    match = _STATUS.match(_head.get())
+    return int(match[1]) if match else 0

@@ -57,9 +57,9 @@ class Backoff:
         return self._settings.backoff_ms(failures, random.getrandbits(64))
 
     async def _look_up(self) -> None:
-        for found in await self._client.queues.list_groups(self._topic, timeout_ms=LOOK_UP_MS):
-            if found.group == self._group:
-                self._settings = backoff_of(found)
+        for description in await self._client.queues.list_groups(self._topic, timeout_ms=LOOK_UP_MS):
+            if description.group == self._group:
+                self._settings = backoff_of(description)
 
 
 def backoff_of(group: QueueGroupDescription) -> QueueSettings:

@@ -40,19 +40,21 @@ async def measure(cluster: BenchCluster, floors: Floors, setting: Setting, consu
     ends = await cluster.high_watermarks(topic.name)
     loads = {}
     for position in range(consumers):
-        mine = {partition: end for partition, end in ends.items() if partition % consumers == position}
-        loads[f"consumer {position + 1}"] = ConsumeLoad(cluster.addresses, topic.name, dict.fromkeys(mine, 0), mine)
+        assigned_ends = {partition: end for partition, end in ends.items() if partition % consumers == position}
+        loads[f"consumer {position + 1}"] = ConsumeLoad(
+            cluster.addresses, topic.name, dict.fromkeys(assigned_ends, 0), assigned_ends
+        )
     outcomes, usage = await cluster.run(loads)
     await cluster.drop_topic(topic.name)
     began = min(outcome.began for outcome in outcomes)
     samples = [sample for outcome in outcomes for sample in outcome.samples]
     read = sum(outcome.records for outcome in outcomes)
-    there = sum(ends.values())
+    stored = sum(ends.values())
     rate = statistics.rate(samples, began)
     return Result(
         benchmark="consume",
         setting=(
-            f"{there:,} records of {setting.size:,} B in batches of {setting.batch:,}, freshly written, "
+            f"{stored:,} records of {setting.size:,} B in batches of {setting.batch:,}, freshly written, "
             f"{plural(setting.partitions, 'partition')}, {plural(consumers, 'consumer')}"
         ),
         figures=(
@@ -60,6 +62,6 @@ async def measure(cluster: BenchCluster, floors: Floors, setting: Setting, consu
             Figure("", rate * setting.size / MEGABYTE, "MB/s", floors.stream_megabytes),
         ),
         usage=usage,
-        checks=(Check("all read", read == there, f"{there:,} there, {read:,} read"),),
+        checks=(Check("all read", read == stored, f"{stored:,} there, {read:,} read"),),
         panels=(Panel("throughput", "records/s", (Line("read", statistics.throughput(samples, began)),)),),
     )

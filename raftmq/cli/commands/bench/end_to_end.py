@@ -55,7 +55,7 @@ async def measure(cluster: BenchCluster, floors: Floors, setting: Setting, consu
     produced, read, usage = await _load(cluster, setting, topic.name, consumers)
     first = read[0]
     checks = await produce.checked(cluster, topic.name, produced)
-    there = sum((await cluster.high_watermarks(topic.name)).values())
+    stored = sum((await cluster.high_watermarks(topic.name)).values())
     await cluster.drop_topic(topic.name)
     return Result(
         benchmark="end-to-end",
@@ -69,16 +69,16 @@ async def measure(cluster: BenchCluster, floors: Floors, setting: Setting, consu
             Latency("end-to-end latency", statistics.latencies(first.samples)),
         ),
         usage=usage,
-        checks=(*checks, all_read(there, read)),
+        checks=(*checks, all_read(stored, read)),
         panels=_panels(produced, first),
         payload_bytes=produced.acknowledged * setting.size,
     )
 
 
-def all_read(there: int, read: Sequence[ConsumeResults]) -> Check:
+def all_read(stored: int, read: Sequence[ConsumeResults]) -> Check:
     """Check that every consumer read every record in the topic."""
     counts = [record.records for record in read]
-    return Check("all read", all(count == there for count in counts), f"{there:,} there, read: {counts}")
+    return Check("all read", all(count == stored for count in counts), f"{stored:,} there, read: {counts}")
 
 
 async def _load(

@@ -137,21 +137,21 @@ def benchmark_command(
     The command has the options of `function` and those of `Setup`, except `without`. With `kills_nodes`, it runs only
     on its own cluster, and checks that before it measures anything.
     """
-    own = inspect.signature(function).parameters
+    parameters = inspect.signature(function).parameters
 
     @functools.wraps(function, updated=())  # it may be a class
     def command(**options: Any) -> None:
-        setup = Setup(**{name: value for name, value in options.items() if name not in own})
+        setup = Setup(**{name: value for name, value in options.items() if name not in parameters})
         if kills_nodes and not setup.cluster:
             complaint = "this benchmark kills nodes, so it only runs on a cluster that it starts itself"
             raise typer.BadParameter(complaint, param_hint="--cluster")
-        run_benchmark(setup, function(**{name: options[name] for name in own}))
+        run_benchmark(setup, function(**{name: options[name] for name in parameters}))
 
     shared = [option for name, option in inspect.signature(Setup).parameters.items() if name not in without]
     before = [option for option in shared if option.name in ("cluster", "tls")]
     hints = get_type_hints(Setup, include_extras=True) | get_type_hints(function, include_extras=True)
     command.__annotations__ = {name: hint for name, hint in hints.items() if name not in ("return", *without)}
-    command.__signature__ = inspect.Signature([*before, *own.values(), *shared[len(before) :]])  # type: ignore[attr-defined]
+    command.__signature__ = inspect.Signature([*before, *parameters.values(), *shared[len(before) :]])  # type: ignore[attr-defined]
     return command
 
 

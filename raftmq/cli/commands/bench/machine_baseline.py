@@ -85,12 +85,12 @@ async def measure(directory: Path, seconds: float) -> Floors:
         async with grpc.aio.insecure_channel(f"127.0.0.1:{port}", options=OPTIONS) as channel:
             unary = channel.unary_unary(UNARY, None, None)
             await unary(b"", wait_for_ready=True)
-            one = await _unary(unary, 1, seconds)
+            sequential = await _unary(unary, 1, seconds)
             many = await _unary(unary, MANY, seconds)
             small = await _stream(channel, MESSAGE, seconds)
             large = await _stream(channel, BATCH, seconds)
     sync_small, sync_large = [await asyncio.to_thread(_sync, directory, size, seconds) for size in WRITES]
-    return Floors(percentiles(one), len(many) / seconds, small, large, sync_small, sync_large)
+    return Floors(percentiles(sequential), len(many) / seconds, small, large, sync_small, sync_large)
 
 
 async def _unary(call: Callable[[bytes], Awaitable[bytes]], in_flight: int, seconds: float) -> list[float]:

@@ -87,10 +87,10 @@ class QueueBenchmark:
     async def __call__(self, cluster: BenchCluster, floors: Floors) -> Result:
         topic = await cluster.create_topic("queue", self.partitions)
         await produce.load(cluster, self.backlog, topic.name)
-        there = sum((await cluster.high_watermarks(topic.name)).values())
+        stored = sum((await cluster.high_watermarks(topic.name)).values())
         parts = [
             await _work(cluster, floors, self, topic),
-            await _hold(cluster, self, topic, there),
+            await _hold(cluster, self, topic, stored),
             await _schedule(cluster, self),
             await _commit(cluster, floors, self),
         ]
@@ -175,23 +175,23 @@ def _panels(taken: ReceiveResults) -> tuple[Panel, ...]:
 # -- messages that are leased and not acknowledged -------------------------------------------------------------------
 
 
-async def _hold(cluster: BenchCluster, setting: QueueBenchmark, topic: TopicDescription, there: int) -> Part:
-    load = await _receive_load(cluster, setting, topic, HOLD, there, HOLD_SECONDS_MAX)
+async def _hold(cluster: BenchCluster, setting: QueueBenchmark, topic: TopicDescription, stored: int) -> Part:
+    load = await _receive_load(cluster, setting, topic, HOLD, stored, HOLD_SECONDS_MAX)
     (taken,), usage = await cluster.run({"workers": load})
     leased = sum(partition.leased for partition in await _counts(cluster, topic.name, HOLD))
-    found = [Figure(f"leased, {HOLD_BATCH:,} at a time", statistics.rate(taken.received, taken.began), "messages/s")]
+    figures = [Figure(f"leased, {HOLD_BATCH:,} at a time", statistics.rate(taken.received, taken.began), "messages/s")]
     nodes = [process for process in usage if process.name.startswith("node ")]
     if nodes:
         growth = max(node.memory_last - node.memory_first for node in nodes) / MEGABYTE
-        found.append(Figure(f"memory growth for {leased:,} leased messages, worst node", growth, "MB"))
+        figures.append(Figure(f"memory growth for {leased:,} leased messages, worst node", growth, "MB"))
     sizes = ", ".join(
         f"{node.name} from {node.memory_first / MEGABYTE:,.0f} to {node.memory_last / MEGABYTE:,.0f} MB"
         for node in nodes
     )
     return Part(
-        figures=found,
+        figures=figures,
         checks=(
-            Check("held: counted", leased == there, f"{there:,} received; the group counts {leased:,} leased"),
+            Check("held: counted", leased == stored, f"{stored:,} received; the group counts {leased:,} leased"),
             *_given_once(taken, "held"),
         ),
         notes=(f"memory while they were leased: {sizes}",) if nodes else (),
@@ -207,7 +207,7 @@ async def _schedule(cluster: BenchCluster, setting: QueueBenchmark) -> Part:
     async with working([load]) as workers:
         due, spare = await _write_scheduled(cluster, topic, setting.size)
         (taken,) = await run_all(workers)
-    there = await counted(cluster, topic.name, SCHEDULED, 0)
+    count_check = await counted(cluster, topic.name, SCHEDULED, 0)
     await cluster.drop_topic(topic.name)
     if not taken.received:
         raise CommandError(f"no scheduled record was delivered; errors: {dict(taken.failures)}")
@@ -229,7 +229,7 @@ async def _schedule(cluster: BenchCluster, setting: QueueBenchmark) -> Part:
                 f"the first {earliest * 1000:,.0f} ms after it was due",
             ),
             *_given_once(taken, "scheduled"),
-            there._replace(name="scheduled: counted"),
+            count_check._replace(name="scheduled: counted"),
         ),
     )
 
@@ -263,14 +263,14 @@ async def _commit(cluster: BenchCluster, floors: Floors, setting: QueueBenchmark
     load = CommitLoad(topic.name, group, leader, nodes[coordinator], setting.size, setting.seconds / 2)
     async with working([load]) as workers:
         (outcome,) = await run_all(workers)
-    there = await counted(cluster, topic.name, len(outcome.produced), 0)
+    count_check = await counted(cluster, topic.name, len(outcome.produced), 0)
     committed = (await cluster.client.groups.committed(group))[(topic.name, 0)].offset
     await cluster.client.groups.delete(group)
     await cluster.drop_topic(topic.name)
-    return _compared(outcome, floors, there, committed)
+    return _compared(outcome, floors, count_check, committed)
 
 
-def _compared(outcome: CommitLatencies, floors: Floors, there: Check, committed: int) -> Part:
+def _compared(outcome: CommitLatencies, floors: Floors, count_check: Check, committed: int) -> Part:
     produced = statistics.percentiles(outcome.produced)
     commits = statistics.percentiles(outcome.committed)
     last = len(outcome.committed)
@@ -281,7 +281,7 @@ def _compared(outcome: CommitLatencies, floors: Floors, there: Check, committed:
             Latency("commit of one offset", commits, floors.durable_call),
         ),
         checks=(
-            there._replace(name="produced: counted"),
+            count_check._replace(name="produced: counted"),
             Check(
                 "the last committed offset is stored", committed == last, f"last sent {last:,}, stored {committed:,}"
             ),

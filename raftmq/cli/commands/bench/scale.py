@@ -163,8 +163,8 @@ class ScaleRun:
         self._figures.append(figure := Figure(name, value, unit, floor))
         output.notice(f"{name}: {figure}")
 
-    def _expect(self, name: str, found: int, expected: int) -> None:
-        self._checks.append(Check(name, found == expected, f"found {found:,} of {expected:,}"))
+    def _expect(self, name: str, actual: int, expected: int) -> None:
+        self._checks.append(Check(name, actual == expected, f"found {actual:,} of {expected:,}"))
 
     # -- the disk ----------------------------------------------------------------------------------------------------
 

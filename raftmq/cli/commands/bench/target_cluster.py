@@ -126,11 +126,11 @@ class BenchCluster:
 
     async def terms(self) -> dict[int, int]:
         """Return the highest term of each Raft group, including those of the controller and the coordinators."""
-        found: dict[int, int] = {}
+        terms: dict[int, int] = {}
         for node in await self.client.cluster.nodes():
             for replica in await self.client.cluster.list_replicas(node.node_id):
-                found[replica.group_id] = max(replica.term, found.get(replica.group_id, 0))
-        return found
+                terms[replica.group_id] = max(replica.term, terms.get(replica.group_id, 0))
+        return terms
 
 
 async def _in_time(waiting: Awaitable[TopicDescription]) -> TopicDescription:
@@ -144,10 +144,10 @@ async def counted(bench: BenchCluster, topic: str, acknowledged: int, unknown: i
     """Check that a new topic holds at least as many records as were acknowledged, and that any extra ones can be
     explained by sends with an unknown outcome.
     """
-    there = sum((await bench.high_watermarks(topic)).values())
-    passed = acknowledged <= there <= acknowledged + unknown
+    stored = sum((await bench.high_watermarks(topic)).values())
+    passed = acknowledged <= stored <= acknowledged + unknown
     doubtful = f", {unknown:,} with an unknown outcome" if unknown else ""
-    return Check("counted", passed, f"{acknowledged:,} acknowledged{doubtful}; the topic holds {there:,}")
+    return Check("counted", passed, f"{acknowledged:,} acknowledged{doubtful}; the topic holds {stored:,}")
 
 
 @asynccontextmanager

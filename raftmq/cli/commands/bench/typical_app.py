@@ -143,14 +143,14 @@ async def measure(cluster: BenchCluster, floors: Floors, size: int, seconds: flo
     await cluster.wait_in_sync(topic.name)
     program = PlainProgram(cluster.addresses, topic.name, size, seconds)
     (measured,), usage = await cluster.run({"program": program})
-    there = sum((await cluster.high_watermarks(topic.name)).values())
+    stored = sum((await cluster.high_watermarks(topic.name)).values())
     await cluster.drop_topic(topic.name)
-    evidence = f"{measured.acknowledged:,} acknowledged, {there:,} stored, {measured.read:,} read"
+    evidence = f"{measured.acknowledged:,} acknowledged, {stored:,} stored, {measured.read:,} read"
     return Result(
         benchmark="plain",
         setting=f"{size:,} B, acks=all, one partition, one Python process, {seconds:g} s each",
         figures=tuple(Figure(name, rate, "records/s") for name, rate in measured.rates.items()),
         latencies=(Latency("one record in flight", statistics.percentiles(measured.alone), floors.durable_call),),
         usage=usage,
-        checks=(Check("counted", measured.acknowledged == there == measured.read, evidence),),
+        checks=(Check("counted", measured.acknowledged == stored == measured.read, evidence),),
     )

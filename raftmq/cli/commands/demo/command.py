@@ -92,17 +92,17 @@ def demo(
         view = View(output.notices)
         needs_data = scenario is Scenario.FLIGHTS
         # The user's file is checked before anything is changed. The flights are downloaded while the nodes start.
-        found = await _data(given, records, directory, view) if needs_data and given else None
+        loaded_data = await _data(given, records, directory, view) if needs_data and given else None
         async with _starting(config, directory, view, tls=tls) as cluster:
-            if needs_data and found is None:
-                found = await _data(None, records, directory, view)
+            if needs_data and loaded_data is None:
+                loaded_data = await _data(None, records, directory, view)
         passed = False
         try:
             report: Sale | Report
-            if found is None:
+            if loaded_data is None:
                 report = await FlashSale(cluster, seconds, view).run()
             else:
-                report = await Demo(cluster, *found, view).run()
+                report = await Demo(cluster, *loaded_data, view).run()
             passed = report.passed
             if as_json:
                 output.show_json(report.as_json())
@@ -135,8 +135,8 @@ async def _data(
         raise CommandError(str(error), code=ExitCode.USAGE) from error
     if rows < ROWS_MIN:
         raise CommandError(f"{data.path} has {rows} rows; at least {ROWS_MIN} are needed", code=ExitCode.USAGE)
-    for said in data.notes:
-        view.event(f"{data.name}: {said}")
+    for note in data.notes:
+        view.event(f"{data.name}: {note}")
     view.event(f"{data.name}: {rows:,} rows")
     return data, rows
 

@@ -120,9 +120,9 @@ def _history(sent: Sequence[SentRecord], read: Sequence[ReadRecord], replicas: S
         client = f"row {record.row}" if record.key is None else f"key {record.key.decode(errors='replace')}"
         history.sent(client, f"{record.partition}", record.row, record.offset)
         history.texts[record.row] = f"row {record.row}"
-    for found in sorted(read, key=lambda record: (record.partition, record.offset)):
-        is_same = contents.get(found.row) == (found.key, found.digest)
-        history.stored(f"{found.partition}", found.offset, found.row if is_same else FOREIGN)
+    for stored in sorted(read, key=lambda record: (record.partition, record.offset)):
+        is_same = contents.get(stored.row) == (stored.key, stored.digest)
+        history.stored(f"{stored.partition}", stored.offset, stored.row if is_same else FOREIGN)
     return history
 
 
@@ -133,10 +133,10 @@ def _compared(replicas: Sequence[Replica]) -> str:
 
 def _silent(replicas: Sequence[Replica], nodes: Iterable[int]) -> list[str]:
     """Return one problem description for each replica that is empty or missing from its node's report."""
-    known = {(replica.node, replica.partition) for replica in replicas}
-    partitions = sorted({partition for _, partition in known})
+    reported = {(replica.node, replica.partition) for replica in replicas}
+    partitions = sorted({partition for _, partition in reported})
     silent = [
-        f"node {node} does not report {name}" for node in nodes for name in partitions if (node, name) not in known
+        f"node {node} does not report {name}" for node in nodes for name in partitions if (node, name) not in reported
     ]
     return silent + [
         f"{replica.partition}: node {replica.node} is empty"
@@ -155,8 +155,10 @@ def _hold(
     """Run the consistency checks in `properties` on the demo's recorded sends and reads, and return one result that
     fails if they find a violation or `violations` is not empty.
     """
-    found = [check(history) for check in properties]
-    return _check(name, [*violations, *(said for finding in found for said in finding.violations)], evidence)
+    findings = [check(history) for check in properties]
+    return _check(
+        name, [*violations, *(violation for finding in findings for violation in finding.violations)], evidence
+    )
 
 
 def _check(name: str, violations: Sequence[str], evidence: str) -> Check:

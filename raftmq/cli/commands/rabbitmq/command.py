@@ -71,16 +71,16 @@ async def import_definitions(
     Everything that is skipped is listed. The import is safe to repeat, and never removes anything. If an object already
     exists with different settings, the rest is created and the exit code is 4.
     """
-    found = definitions.read(file, reading_of(encoding).encoding)
-    vhosts = vhost_selection.selected(found, vhost, into)
+    exported = definitions.read(file, reading_of(encoding).encoding)
+    vhosts = vhost_selection.selected(exported, vhost, into)
     async with target.client() as client:
         with output.notices.status("importing"):
-            vhosts, new = await vhost_selection.destinations_of_import(client, found, vhosts, vhost, into)
-            plans = plans_of(found, vhosts)
-            access = AccessPlan() if skip_users else access_plan_of(found, vhosts, all_users=vhost is None)
+            vhosts, new = await vhost_selection.destinations_of_import(client, exported, vhosts, vhost, into)
+            plans = plans_of(exported, vhosts)
+            access = AccessPlan() if skip_users else access_plan_of(exported, vhosts, all_users=vhost is None)
             outcome = await carry_out(client, plans, new, dry_run=dry_run)
             await import_access(client, access, outcome, dry_run=dry_run)
-    _show(*_remarks(found, vhosts, plans, access), outcome, dry_run=dry_run, as_json=as_json)
+    _show(*_remarks(exported, vhosts, plans, access), outcome, dry_run=dry_run, as_json=as_json)
     if outcome.missing_vhosts:
         raise CommandError(
             f"the queues and exchanges of {output.plural(outcome.missing_vhosts, 'virtual host')} were not imported",
@@ -96,7 +96,7 @@ async def import_definitions(
 
 
 def _remarks(
-    found: Definitions, vhosts: Collection[str], plans: Sequence[Plan], access: AccessPlan
+    exported: Definitions, vhosts: Collection[str], plans: Sequence[Plan], access: AccessPlan
 ) -> tuple[Remarks, Remarks]:
     """Collect the objects that a RabbitMQ import skipped, and those that it changed, with the reasons.
 
@@ -110,9 +110,11 @@ def _remarks(
         for collected, remarks in ((left_out, part.left_out), (changed, part.changed)):
             for (what, why), names in remarks.items():
                 collected.add(what, why, *(name + suffix for name in names))
-    for (what, why), names in left_out_of_file(found).items():
+    for (what, why), names in left_out_of_file(exported).items():
         left_out.add(what, why, *names)
-    left_out.add("virtual hosts", "they were not selected", *(name for name in found.vhost_names if name not in vhosts))
+    left_out.add(
+        "virtual hosts", "they were not selected", *(name for name in exported.vhost_names if name not in vhosts)
+    )
     return left_out, changed
 
 
@@ -121,16 +123,18 @@ def _show(left_out: Remarks, changed: Remarks, outcome: ImportResult, *, dry_run
     remarks = {"left_out": left_out, "changed": changed, "conflicts": outcome.conflicts}
     if as_json:
         numbers = {name: {kind: counted[kind] for kind in KINDS} for name, counted in counts.items()}
-        output.show_json({"dry_run": dry_run, **numbers, **{name: _listed(found) for name, found in remarks.items()}})
+        output.show_json(
+            {"dry_run": dry_run, **numbers, **{name: _listed(section) for name, section in remarks.items()}}
+        )
         return
     columns = ("", *(("#to create", "#to alter") if dry_run else ("#created", "#altered")), "#existing")
     output.show(output.table("", columns, ([kind, *(counted[kind] for counted in counts.values())] for kind in KINDS)))
-    for title, found in zip(
+    for title, section in zip(
         ("skipped", "imported with changes", "already exists with different settings"), remarks.values(), strict=True
     ):
-        if found:
+        if section:
             output.say(f"\n{title}:")
-        for (what, why), names in found.items():
+        for (what, why), names in section.items():
             more = f", and {len(names) - NAMES_SHOWN:,} more (--json lists all)" if len(names) > NAMES_SHOWN else ""
             for line in (f"  {what}: {', '.join([*names][:NAMES_SHOWN])}{more}", f"    {why}"):
                 output.say(output.printable(line))

@@ -53,12 +53,12 @@ def _text(data: bytes, encoding: str | None) -> str:
         text = text_of(data) if codec == "utf-8" else data.decode(codec)
     except UnicodeError as error:
         raise RowError(f"the file is not valid {codec.upper()}: {error}") from None
-    if encoding is None and codec != "utf-8" and (found := re.search(r"[^\0-\x7f\ufeff]+", text)):
+    if encoding is None and codec != "utf-8" and (match := re.search(r"[^\0-\x7f\ufeff]+", text)):
         for page in _CONSOLE_CODE_PAGES:
             with suppress(UnicodeError):
                 text.lstrip("\ufeff").encode(page).decode()
                 raise RowError(
-                    f"{found[0]!r} seems to be {found[0].encode(page).decode()!r}, garbled by PowerShell's '>' "
+                    f"{match[0]!r} seems to be {match[0].encode(page).decode()!r}, garbled by PowerShell's '>' "
                     f"redirection: let rabbitmqctl write the file itself, or use --encoding {codec} to import the "
                     "text unchanged"
                 )

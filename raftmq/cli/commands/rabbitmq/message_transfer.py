@@ -133,7 +133,9 @@ class Move:
         except (RaftmqError, AmqpError) as error:
             failures.append(error)
         await self.producer.flush()
-        stored = [one.tag for one, receipt in zip(deliveries, receipts, strict=False) if not receipt.exception()]
+        stored = [
+            delivery.tag for delivery, receipt in zip(deliveries, receipts, strict=False) if not receipt.exception()
+        ]
         self._stored += stored
         self.moved += len(stored)
         self.progress(self.moved)

@@ -27,8 +27,12 @@ async def import_policies(
     if not plan.policies:
         return
     try:
-        known = {(one.name, one.operator): one for one in await client.policies.list(plan.vhost.name)}
-        new = [validated(policy) for policy in plan.policies if (policy.name, policy.is_operator) not in known]
+        existing_policies = {
+            (listed.name, listed.operator): listed for listed in await client.policies.list(plan.vhost.name)
+        }
+        new = [
+            validated(policy) for policy in plan.policies if (policy.name, policy.is_operator) not in existing_policies
+        ]
         for key in filter(plan.vhost.contains, other_queues):
             applied = plan.policy_of(local_name(key), QUORUM)
             if applied is not None and any(policy.name in (applied.name, applied.operator_name) for policy in new):
@@ -52,8 +56,8 @@ async def import_policies(
     plan.leave_policies_to_cluster()
     made["policies"] += len(new)
     for policy in plan.policies:
-        if (one := known.get((policy.name, policy.is_operator))) is not None:
+        if (existing := existing_policies.get((policy.name, policy.is_operator))) is not None:
             present["policies"] += 1
             wanted = policy.pattern, json.loads(policy.definition), policy.apply_to, policy.priority
-            if (one.pattern, one.definition, one.apply_to, one.priority) != wanted:
+            if (existing.pattern, existing.definition, existing.apply_to, existing.priority) != wanted:
                 plan.left_out.add("policies", "the cluster has a different policy of this name", policy.name)

@@ -117,8 +117,8 @@ class _Import:
         made = self._outcome.made
         existing = self._outcome.present
         await import_policies(self._client, self._plan, self._existing.other_queues, made, existing, self._dry_run)
-        known = self._existing.exchanges
-        present = {key: known[key] for key in self._plan.exchanges if key in known}
+        existing_exchanges = self._existing.exchanges
+        present = {key: existing_exchanges[key] for key in self._plan.exchanges if key in existing_exchanges}
         # Create queues first, so that a cluster that is too full or too old for them fails before any binding exists.
         await self._queues(can_validate=not is_new_vhost)
         await self._exchanges(present)
@@ -155,8 +155,8 @@ class _Import:
 
     async def _do(self, changes: list[Change]) -> None:
         for first in range(0, 0 if self._dry_run else len(changes), AT_ONCE):
-            some = (change() for change in changes[first : first + AT_ONCE])
-            for result in await asyncio.gather(*some, return_exceptions=True):
+            batch = (change() for change in changes[first : first + AT_ONCE])
+            for result in await asyncio.gather(*batch, return_exceptions=True):
                 if isinstance(result, BaseException):
                     raise result
 
@@ -249,35 +249,35 @@ class _Import:
 
     def _compare(self, present: ExchangeDescription, wanted: Exchange) -> None:
         types = {kind.name.lower(): name for kind, name in EXCHANGE_TYPES.items()}
-        known = from_label(present.label) or replace(wanted.declared, type=types.get(present.kind, present.kind))
-        if self._agrees("exchanges", present.name, known, wanted.declared):
+        existing = from_label(present.label) or replace(wanted.declared, type=types.get(present.kind, present.kind))
+        if self._agrees("exchanges", present.name, existing, wanted.declared):
             self._outcome.present["exchanges"] += 1
-            is_named = bool(present.label) and ALTERNATE_EXCHANGE in known.arguments
+            is_named = bool(present.label) and ALTERNATE_EXCHANGE in existing.arguments
             if wanted.alternate not in ("", present.alternate) and not is_named:
                 why = "an existing exchange keeps its alternate exchange: delete the exchange, and import again"
                 self._plan.left_out.add("alternates", why, f"{wanted.alternate} for {wanted.declared.name}")
 
     async def _bindings(self, present: dict[str, ExchangeDescription]) -> None:
-        known = {
+        existing_bindings = {
             (
                 name,
                 Binding(
-                    one.topic,
-                    one.exchange,
-                    one.routing_key,
-                    tuple(BindingHeader(*header) for header in one.headers),
-                    one.match == "any",
-                    one.label,
+                    described.topic,
+                    described.exchange,
+                    described.routing_key,
+                    tuple(BindingHeader(*header) for header in described.headers),
+                    described.match == "any",
+                    described.label,
                 ),
             )
             for name, exchange in present.items()
-            for one in exchange.bindings
+            for described in exchange.bindings
         }
         changes: list[Change] = []
         for (source, binding), bound in self._plan.bindings.items():
             if self._different & {("exchanges", source), ("exchanges", binding.exchange), ("queues", binding.topic)}:
                 self._plan.left_out.add("bindings", LOOSE, str(bound))
-            elif (source, binding) in known:
+            elif (source, binding) in existing_bindings:
                 self._outcome.present["bindings"] += 1
             else:
                 changes.append(partial(self._bind, source, binding))

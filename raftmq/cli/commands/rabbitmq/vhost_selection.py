@@ -62,7 +62,7 @@ async def destinations_of_import(
     Raises CommandError if the queues of a new virtual host may already have been imported into ``/``.
     """
     existing = await existing_vhosts(client)
-    new = [one for one in vhosts.values() if one not in existing]
+    new = [destination for destination in vhosts.values() if destination not in existing]
     if into is not None or not new:
         return vhosts, new
     queues = {topic.name for topic in await client.admin.list_topics() if topic.amqp_settings}
@@ -91,7 +91,7 @@ def earlier_import(definitions: Definitions, vhost: str | None, queues: Collecti
     for queue in definitions.queues:
         if DEFAULT_VHOST.broker_name(queue.name) in queues:
             owners[queue.name].add(queue.vhost or chosen)
-    is_only_owner = {chosen} in owners.values() and all(chosen in found for found in owners.values())
+    is_only_owner = {chosen} in owners.values() and all(chosen in owned_vhosts for owned_vhosts in owners.values())
     return chosen if chosen != "/" and is_only_owner else None
 
 

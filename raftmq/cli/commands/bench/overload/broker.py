@@ -52,10 +52,10 @@ class Broker(ABC):
         addresses = self.addresses
         queues = [Queue(f"{name}-{number}", 0, addresses[number % len(addresses)]) for number in range(count)]
 
-        async def declare(some: Sequence[Queue]) -> None:
+        async def declare(portion: Sequence[Queue]) -> None:
             client = Client(self.protocol, LOAD_USER, Tally())
             try:
-                for queue in some:
+                for queue in portion:
                     connection = await client.connection(queue.address)
                     assert isinstance(connection, AmqpConnection | SqsConnection)
                     await connection.create(queue.name)

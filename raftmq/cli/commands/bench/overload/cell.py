@@ -103,8 +103,8 @@ def _note_resources(cell: Cell, broker: Broker, cpu_before: dict[int, float]) ->
 
 def _cpu_seconds(pids: Sequence[int]) -> dict[int, float]:
     """Return the CPU time of each process that still runs."""
-    found = {}
+    cpu_seconds = {}
     for pid in pids:
         with suppress(OSError):
-            found[pid] = resource_usage.read(pid).cpu_seconds
-    return found
+            cpu_seconds[pid] = resource_usage.read(pid).cpu_seconds
+    return cpu_seconds

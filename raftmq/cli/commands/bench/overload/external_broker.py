@@ -52,9 +52,9 @@ class ExternalBroker(Broker):
 
     async def read_back(self, queues: Sequence[Queue], tally: Tally) -> None:
         readers = min(_READERS, len(queues))
-        found = Tally()
+        read_tally = Tally()
         missing = tally.acknowledged - tally.read
-        clients = [Client(self.protocol, LOAD_USER, found) for _ in range(readers)]
+        clients = [Client(self.protocol, LOAD_USER, read_tally) for _ in range(readers)]
         try:
             async with in_background(
                 client.consume(queues[first::readers], decode=True) for first, client in enumerate(clients)
@@ -62,11 +62,11 @@ class ExternalBroker(Broker):
                 last_arrival = time.monotonic()
                 while missing and time.monotonic() < last_arrival + SILENCE_SECONDS:
                     await asyncio.sleep(0.2)
-                    if found.read:
+                    if read_tally.read:
                         last_arrival = time.monotonic()
-                    missing -= found.read
-                    tally.read |= found.read
-                    found.read.clear()
+                    missing -= read_tally.read
+                    tally.read |= read_tally.read
+                    read_tally.read.clear()
         finally:
             for client in clients:
                 client.close()

@@ -72,8 +72,10 @@ class Stage:
         return self.queues
 
     async def fill(self, messages: int, message_bytes: int) -> None:
-        each = min(2000, 250_000 // message_bytes)
-        await self.broker.fill(self.traffic, [*islice(in_turns(self.queues, each, message_bytes), messages // each)])
+        batch_size = min(2000, 250_000 // message_bytes)
+        await self.broker.fill(
+            self.traffic, [*islice(in_turns(self.queues, batch_size, message_bytes), messages // batch_size)]
+        )
 
     def assignments(self, consumers: int) -> list[list[Queue]]:
         """Give each consumer all partitions of a log, or one of the queues."""
@@ -172,20 +174,20 @@ async def publishers(stage: Stage) -> None:
     (queue,) = await stage.create(1)
     traffic = stage.traffic
     count = stage.scaled(300)
-    each = 20
+    share = 20
     batch = Batch(queue, 1, 100_000)
     in_flight = 4 if traffic.kind.is_pipelined else 1
     await stage.begin()
 
     async def publish(client: Client) -> None:
-        for _ in range(each // in_flight):
+        for _ in range(share // in_flight):
             await client.send(queue, traffic.values(batch))
 
     began = time.monotonic()
     with traffic.clients(count) as clients:
         is_done = await within(PUBLISHERS_SECONDS_MAX, run_all(map(publish, in_flight * clients)))
     stage.load = (
-        f"of {each * count:,} messages of 100 kB from {count} publishers, {len(traffic.tally.acknowledged):,} were "
+        f"of {share * count:,} messages of 100 kB from {count} publishers, {len(traffic.tally.acknowledged):,} were "
         f"acknowledged in {time.monotonic() - began:.1f} s"
     )
     if not is_done:
