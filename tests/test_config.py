@@ -387,16 +387,16 @@ def test_duplicate_config_key_is_rejected() -> None:
 
 
 @pytest.mark.parametrize(
-    ("entry", "place", "told"),
+    ("entry", "place", "expected_text"),
     [
         ("id: 010", 10, "YAML reads 010 as 8: write 10, or 8 if that is meant"),
         ("id: 1, client_port: 7:04:41", 26, "YAML reads 7:04:41 as 25481: write a number without colons"),
         ("id: 1, client_port: 7:04:41.5", 26, "YAML reads 7:04:41.5 as 25481.5"),
     ],
 )
-def test_octal_and_sexagesimal_yaml_numbers_are_rejected(entry: str, place: int, told: str) -> None:
+def test_octal_and_sexagesimal_yaml_numbers_are_rejected(entry: str, place: int, expected_text: str) -> None:
     (problem,) = problems(f"cluster: test\nnodes:\n  - {{{entry}}}\n")
-    assert problem.startswith(f"line 3, column {place}: {told}")
+    assert problem.startswith(f"line 3, column {place}: {expected_text}")
 
 
 def test_unambiguous_yaml_number_formats_are_accepted() -> None:
@@ -475,7 +475,7 @@ def test_invalid_host_port_address_is_rejected(text: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("text", "said"),
+    ("text", "expected_text"),
     [
         ("http://a.example:9401/", r"is a URL; write a\.example:9401, without http://"),
         ("raftmq://ann:secret@[::1]:9401", r"is a URL; write \[::1\]:9401, without raftmq://"),
@@ -485,8 +485,8 @@ def test_invalid_host_port_address_is_rejected(text: str) -> None:
         ("a:9401 b:9401", "is not HOST:PORT"),
     ],
 )
-def test_malformed_address_error_shows_the_correct_form(text: str, said) -> None:
-    with pytest.raises(ValueError, match=said):
+def test_malformed_address_error_shows_the_correct_form(text: str, expected_text) -> None:
+    with pytest.raises(ValueError, match=expected_text):
         Address.parse(text)
 
 

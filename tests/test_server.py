@@ -210,11 +210,11 @@ async def test_a_failed_write_ends_the_process_and_nothing_acknowledged_is_lost(
 
 
 @pytest.mark.parametrize(
-    ("error", "said"),
+    ("error", "expected_text"),
     [(ValueError("a bug"), "a bug"), (asyncio.CancelledError(), "a background task of this node ended unexpectedly")],
 )
 async def test_node_fails_if_its_background_maintenance_task_raises(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, error: BaseException, said: str
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, error: BaseException, expected_text: str
 ) -> None:
     async def upkeep(_: NodeCore) -> None:
         raise error
@@ -223,7 +223,7 @@ async def test_node_fails_if_its_background_maintenance_task_raises(
     node = Node(alone(tmp_path).node(ONE), lambda: 0)
     try:
         await node.start()
-        assert str(await node.failed) == said
+        assert str(await node.failed) == expected_text
     finally:
         await node.stop()
 

@@ -82,7 +82,7 @@ def test_setting_arguments_accept_units_dashes_and_upper_case(words: list[str], 
 
 
 @pytest.mark.parametrize(
-    ("word", "said"),
+    ("word", "expected_text"),
     [
         ("retension_ms=7d", "did you mean retention_ms?"),
         ("colour=blue", "settings are min_in_sync_replicas, "),
@@ -93,10 +93,10 @@ def test_setting_arguments_accept_units_dashes_and_upper_case(words: list[str], 
         ("overflow=burst", "overflow must be reject or block or"),
     ],
 )
-def test_invalid_setting_argument_is_rejected_with_the_reason(word: str, said: str) -> None:
+def test_invalid_setting_argument_is_rejected_with_the_reason(word: str, expected_text: str) -> None:
     with pytest.raises(ValueError) as refused:
         TOPIC_SETTINGS.parse([word])
-    assert said in str(refused.value)
+    assert expected_text in str(refused.value)
 
 
 def test_out_of_range_setting_error_names_the_value_and_limits() -> None:

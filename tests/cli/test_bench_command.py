@@ -36,7 +36,7 @@ async def test_bench_floor_command_reports_positive_hardware_baselines_with_orde
 
 
 @pytest.mark.parametrize(
-    ("arguments", "said"),
+    ("arguments", "expected_text"),
     [
         (("produce", "--size", "7"), "--size"),
         (("produce", "--acks", "some"), "--acks"),
@@ -48,11 +48,11 @@ async def test_bench_floor_command_reports_positive_hardware_baselines_with_orde
     ],
 )
 async def test_invalid_bench_options_are_usage_errors(
-    raftmq_command: Command, tmp_path: Path, arguments: tuple[str, ...], said: str
+    raftmq_command: Command, tmp_path: Path, arguments: tuple[str, ...], expected_text: str
 ) -> None:
     (tmp_path / "there.md").write_text("nothing\n")
     ended = await raftmq_command("bench", *arguments)
-    assert (ended.code, said in ended.err) == (USAGE, True), ended.err
+    assert (ended.code, expected_text in ended.err) == (USAGE, True), ended.err
 
 
 @pytest.mark.integration

@@ -132,7 +132,7 @@ async def test_unreachable_cluster_exits_with_code_3_and_a_hint(
 
 
 @pytest.mark.parametrize(
-    ("arguments", "said"),
+    ("arguments", "expected_text"),
     [
         (("topic", "list", "--bootstrap", "nowhere"), "--bootstrap: 'nowhere' is not HOST:PORT"),
         (("topic", "list"), "cluster.yml cannot be used:\n  No such file or directory; name one with --config"),
@@ -155,10 +155,10 @@ async def test_unreachable_cluster_exits_with_code_3_and_a_hint(
     ],
 )
 async def test_usage_errors_are_reported_without_a_traceback(
-    raftmq_command: Command, arguments: tuple[str, ...], said: str
+    raftmq_command: Command, arguments: tuple[str, ...], expected_text: str
 ) -> None:
     ended = await raftmq_command(*arguments)
-    assert said in ended.err
+    assert expected_text in ended.err
     assert "Traceback" not in ended.err
     assert ended.code == USAGE
 
@@ -240,7 +240,7 @@ async def test_produce_reads_an_excel_csv_with_cp1252_and_semicolons(
 
 
 @pytest.mark.parametrize(
-    ("arguments", "said"),
+    ("arguments", "expected_text"),
     [
         (("--encoding", "rot13"), "unknown encoding 'rot13'"),
         (("--delimiter", ";"), "requires --format csv"),
@@ -248,11 +248,11 @@ async def test_produce_reads_an_excel_csv_with_cp1252_and_semicolons(
     ],
 )
 async def test_invalid_encoding_or_delimiter_option_is_a_usage_error(
-    client_command: Command, arguments: tuple[str, ...], said: str
+    client_command: Command, arguments: tuple[str, ...], expected_text: str
 ) -> None:
     ended = await client_command("produce", "orders", *arguments)
     assert ended.code == USAGE
-    assert said in ended.err
+    assert expected_text in ended.err
 
 
 async def test_produce_takes_the_key_from_a_named_json_field_or_csv_column(
@@ -330,9 +330,9 @@ def test_error_during_argument_parsing_exits_without_a_traceback(
     with pytest.raises(SystemExit) as ended:
         main()
     assert ended.value.code == FAILED
-    said = capsys.readouterr().err
-    assert "error: ZeroDivisionError: by nothing" in said
-    assert "Traceback" not in said
+    stderr = capsys.readouterr().err
+    assert "error: ZeroDivisionError: by nothing" in stderr
+    assert "Traceback" not in stderr
 
 
 async def test_produce_command_rejects_a_line_over_8_mib_or_a_message_id_for_over_10000_records(
@@ -379,7 +379,7 @@ async def test_produce_command_exits_0_and_reports_the_records_that_a_full_parti
 
 
 @pytest.mark.parametrize(
-    ("rejection", "told"),
+    ("rejection", "expected_text"),
     [
         (
             QueueFull("11 records, 10 allowed", retry_after_ms=1_100),
@@ -392,26 +392,26 @@ async def test_produce_command_exits_0_and_reports_the_records_that_a_full_parti
     ],
 )
 async def test_produce_reports_once_why_it_is_retrying(
-    client_command: Command, cluster: Cluster, rejection: RaftmqError, told: str
+    client_command: Command, cluster: Cluster, rejection: RaftmqError, expected_text: str
 ) -> None:
     cluster.create("orders")
     cluster.script("Produce", *[Fault(refuse=rejection)] * 3)
     produced = await client_command("produce", "orders", stdin=b"one\n")
     assert (produced.code, produced.out) == (OK, "")
     first, *rest = produced.err.splitlines()
-    assert first.startswith(told)
+    assert first.startswith(expected_text)
     assert rest == ["1 record acknowledged: 1 in partition 0"]
 
 
 def test_cli_prints_a_retry_notice_after_1_second_and_then_every_30_seconds(capsys: pytest.CaptureFixture[str]) -> None:
     now = 100.0
     waits = RetryNotifier("orders", clock=lambda: now)
-    said = []
+    notice_seconds = []
     for second in range(62):
         now = 100.0 + second
         waits(QueueFull("x"), second * 1_000)
-        said += [second] if capsys.readouterr().err else []
-    assert said == [1, 31, 61]
+        notice_seconds += [second] if capsys.readouterr().err else []
+    assert notice_seconds == [1, 31, 61]
 
 
 async def test_consume_reads_an_offset_range_of_one_partition(client_command: Command, cluster: Cluster) -> None:

@@ -35,7 +35,7 @@ def found(tmp_path: Path, text: str) -> list[tuple[int | None, str, str]]:
 
 
 @pytest.mark.parametrize(
-    ("old", "new", "line", "key", "said"),
+    ("old", "new", "line", "key", "expected_text"),
     [
         ("id: 2", "id: 1", 5, "nodes[1].id", "already used"),
         ("host: 192.0.2.3", "hots: 192.0.2.3", 6, "nodes[2].hots", "did you mean 'host'"),
@@ -47,16 +47,16 @@ def found(tmp_path: Path, text: str) -> list[tuple[int | None, str, str]]:
     ],
 )
 def test_config_check_reports_errors_with_their_line(
-    tmp_path: Path, old: str, new: str, line: int, key: str, said: str
+    tmp_path: Path, old: str, new: str, line: int, key: str, expected_text: str
 ) -> None:
-    told = found(tmp_path, THREE.replace(old, new, 1))
-    assert any(one[:2] == (line, key) and said in one[2] for one in told), told
+    findings = found(tmp_path, THREE.replace(old, new, 1))
+    assert any(one[:2] == (line, key) and expected_text in one[2] for one in findings), findings
 
 
 @pytest.mark.parametrize("text", ["", "- 1", "7"])
 def test_config_check_reports_a_non_mapping_file_without_a_line(tmp_path: Path, text: str) -> None:
-    ((line, key, said),) = found(tmp_path, text)
-    assert (line, key, "a mapping with the keys 'cluster' and 'nodes'" in said) == (None, "", True)
+    ((line, key, finding_text),) = found(tmp_path, text)
+    assert (line, key, "a mapping with the keys 'cluster' and 'nodes'" in finding_text) == (None, "", True)
 
 
 def test_config_check_passes_generated_and_repository_files(tmp_path: Path) -> None:
@@ -77,7 +77,7 @@ def test_cluster_yml_in_the_deployment_guide_passes_config_check(tmp_path: Path)
 
 
 @pytest.mark.parametrize(
-    ("old", "new", "line", "key", "said"),
+    ("old", "new", "line", "key", "expected_text"),
     [
         ("  - {<<: *node, id: 3, host: 192.0.2.3}\n", "", 3, "nodes", "with two nodes"),
         ("id: 3, host: 192.0.2.3}", "id: 3, host: c}\n  - {<<: *node, id: 4, host: d}", 3, "nodes", "four nodes"),
@@ -110,17 +110,17 @@ def test_cluster_yml_in_the_deployment_guide_passes_config_check(tmp_path: Path)
     ],
 )  # fmt: skip
 def test_config_check_warns_about_risky_settings(
-    tmp_path: Path, old: str, new: str, line: int, key: str, said: str
+    tmp_path: Path, old: str, new: str, line: int, key: str, expected_text: str
 ) -> None:
     assert old in THREE
-    told = found(tmp_path, THREE.replace(old, new, 1))
-    assert any(one[:2] == (line, key) and said in one[2] for one in told), told
+    findings = found(tmp_path, THREE.replace(old, new, 1))
+    assert any(one[:2] == (line, key) and expected_text in one[2] for one in findings), findings
 
 
 def test_config_check_warns_if_one_rack_has_most_voters(tmp_path: Path) -> None:
     text = THREE.replace("id: 1,", "id: 1, rack: a,").replace("id: 3,", "id: 3, rack: b,")
-    ((line, key, said),) = found(tmp_path, text)
-    assert (line, key, "2 of the 3 nodes" in said) == (4, "nodes[0].rack", True)
+    ((line, key, finding_text),) = found(tmp_path, text)
+    assert (line, key, "2 of the 3 nodes" in finding_text) == (4, "nodes[0].rack", True)
 
 
 def test_config_check_warns_about_insecure_on_a_loopback_cluster(tmp_path: Path) -> None:

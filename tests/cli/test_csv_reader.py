@@ -144,7 +144,7 @@ def test_csv_exact_mode_keeps_spaces_and_an_explicit_delimiter_overrides_detecti
 
 
 @pytest.mark.parametrize(
-    ("text", "key", "line", "said"),
+    ("text", "key", "line", "expected_text"),
     [
         (
             "id;name\n1;2;3\n",
@@ -167,8 +167,10 @@ def test_csv_exact_mode_keeps_spaces_and_an_explicit_delimiter_overrides_detecti
         ("id,name\n1,x\ry\n", "id", 2, "found a CR outside quotes"),
     ],
 )
-def test_ambiguous_or_invalid_csv_is_rejected_with_its_line(text: str, key: str | None, line: int, said) -> None:
-    with pytest.raises(RowError, match=said) as fault:
+def test_ambiguous_or_invalid_csv_is_rejected_with_its_line(
+    text: str, key: str | None, line: int, expected_text
+) -> None:
+    with pytest.raises(RowError, match=expected_text) as fault:
         table(text, key)
     assert fault.value.line == line
 

@@ -90,8 +90,8 @@ async def test_publish_command_with_deliver_at_prints_the_offsets_in_each_bound_
         await client_command("exchange", "bind", "all", "-t", topic)
     await client_command("produce", "mails", stdin=b"before\n")
     later = ("publish", "all", "--deliver-at", "2h")
-    told = await client_command(*later, stdin=b"one\n")
-    assert told.err == (
+    result = await client_command(*later, stdin=b"one\n")
+    assert result.err == (
         "1 record acknowledged by topic audit: partition 0 at offset 0\n"
         "1 record acknowledged by topic mails: partition 0 at offset 1\n"
     )
@@ -150,14 +150,14 @@ async def test_request_command_prints_the_reply(client_command: Command, cluster
 
     async with raftmq.connect(cluster.addresses) as client:
         responder = asyncio.create_task(respond(client))
-        told = await client_command("request", "quotes", "an apple", "--reply-to", "replies")
+        result = await client_command("request", "quotes", "an apple", "--reply-to", "replies")
         responder.cancel()
-    assert (told.code, told.out) == (0, "1.20 for an apple\n")
+    assert (result.code, result.out) == (0, "1.20 for an apple\n")
 
 
 async def test_request_command_times_out_without_a_reply(client_command: Command, cluster: Cluster) -> None:
     for topic in ("quotes", "replies"):
         cluster.create(topic, 1)
-    told = await client_command("request", "quotes", "a pear", "--reply-to", "replies", "--timeout-ms", "50")
-    assert told.code == 3
-    assert "no reply in topic replies within" in told.err
+    result = await client_command("request", "quotes", "a pear", "--reply-to", "replies", "--timeout-ms", "50")
+    assert result.code == 3
+    assert "no reply in topic replies within" in result.err

@@ -74,13 +74,13 @@ def test_cli_hint_for_a_timeout_is_the_hint_for_the_last_error_before_the_timeou
 
 
 def test_unexpected_exception_suggests_raftmq_debug() -> None:
-    told = exit_codes.explain(ZeroDivisionError("division by zero"))
-    assert told.message == "ZeroDivisionError: division by zero"
-    assert "RAFTMQ_DEBUG=1" in told.hint
+    explanation = exit_codes.explain(ZeroDivisionError("division by zero"))
+    assert explanation.message == "ZeroDivisionError: division by zero"
+    assert "RAFTMQ_DEBUG=1" in explanation.hint
 
 
 @pytest.mark.parametrize("cls", [cls for _, cls in sorted(RaftmqError.by_reason.items())])
 def test_every_error_class_has_a_cli_message_and_exit_code(cls: type[RaftmqError]) -> None:
-    told = exit_codes.explain(cls("x"))
-    assert told.message.startswith(f"{cls.reason}: x")
-    assert told.code in (ExitCode.FAILED, ExitCode.UNAVAILABLE, ExitCode.REFUSED)
+    explanation = exit_codes.explain(cls("x"))
+    assert explanation.message.startswith(f"{cls.reason}: x")
+    assert explanation.code in (ExitCode.FAILED, ExitCode.UNAVAILABLE, ExitCode.REFUSED)

@@ -64,7 +64,7 @@ async def test_init_warns_about_a_port_in_use(raftmq_command: Command, distance:
 
 
 @pytest.mark.parametrize(
-    ("arguments", "said"),
+    ("arguments", "expected_text"),
     [
         (("--hosts", "a b"), "nodes[0].host: 'a b' is not a host name"),
         (("--hosts", "a,"), "nodes[1].host: '' is not a host name"),
@@ -74,10 +74,10 @@ async def test_init_warns_about_a_port_in_use(raftmq_command: Command, distance:
     ],
 )
 async def test_init_with_invalid_options_writes_no_file(
-    raftmq_command: Command, tmp_path: Path, arguments: tuple[str, ...], said: str
+    raftmq_command: Command, tmp_path: Path, arguments: tuple[str, ...], expected_text: str
 ) -> None:
     refused = await raftmq_command("init", *arguments)
-    assert (refused.code, said in refused.err) == (2, True), refused.err
+    assert (refused.code, expected_text in refused.err) == (2, True), refused.err
     assert not (tmp_path / "cluster.yml").exists()
 
 
@@ -119,12 +119,12 @@ def test_up_offers_to_create_cluster_yml_at_a_terminal(tmp_path: Path, answer: b
     try:
         os.write(terminal, answer)
         asked = subprocess.run([sys.executable, "-c", script], cwd=tmp_path, env=ENVIRONMENT, stdin=end, stderr=end)
-        said = os.read(terminal, 10_000).decode()
+        output = os.read(terminal, 10_000).decode()
     finally:
         os.close(terminal)
         os.close(end)
-    assert asked.returncode == code, said
-    assert "start its 3 nodes on this machine? [Y/n]" in " ".join(said.split())
+    assert asked.returncode == code, output
+    assert "start its 3 nodes on this machine? [Y/n]" in " ".join(output.split())
     assert (tmp_path / "cluster.yml").exists() == (code == 0)
     if code == 0:
         assert len(config.load(tmp_path / "cluster.yml").nodes) == 3

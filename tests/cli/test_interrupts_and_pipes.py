@@ -136,10 +136,10 @@ async def test_produce_command_waits_for_acks_after_one_ctrl_c_and_exits_after_a
     producing.stdin.write(b"one\ntwo\n")
     await cluster.called("Produce", 1)
     producing.send_signal(signal.SIGINT)
-    told = b"why nothing is acknowledged, which it says first on a slow machine"
-    while told and not told.startswith(b"waiting"):
-        told = await producing.stderr.readline()
-    assert told == b"waiting for 2 records to be acknowledged; press Ctrl-C again to stop waiting\n"
+    line = b"why nothing is acknowledged, which it says first on a slow machine"
+    while line and not line.startswith(b"waiting"):
+        line = await producing.stderr.readline()
+    assert line == b"waiting for 2 records to be acknowledged; press Ctrl-C again to stop waiting\n"
     producing.send_signal(signal.SIGINT)
     *_, last = (await producing.stderr.read()).splitlines()
     assert last == b"interrupted: 0 records were acknowledged; 2 were not, but may have been stored"

@@ -117,19 +117,19 @@ async def test_port_in_use_aborts_the_cluster_start_and_names_the_process(cluste
 
 
 @pytest.mark.parametrize(
-    ("host", "said"),
+    ("host", "expected_text"),
     [
         ("192.0.2.1", r"192\.0\.2\.1:\d+ is not an address of this machine"),
         ("a..b", r"a\.\.b:\d+ has a host name that cannot be resolved"),
     ],
 )
 async def test_local_node_start_fails_with_the_reason_for_a_non_local_or_unresolvable_host(
-    cluster: LocalCluster, host: str, said: str
+    cluster: LocalCluster, host: str, expected_text: str
 ) -> None:
     first, *others = cluster.config.nodes
     nodes = (first.model_copy(update={"host": host}), *others)
     elsewhere = LocalCluster(cluster.config.model_copy(update={"nodes": nodes}), python=cluster.python)
-    with pytest.raises(SupervisorError, match=said):
+    with pytest.raises(SupervisorError, match=expected_text):
         await elsewhere.start(N1)
 
 

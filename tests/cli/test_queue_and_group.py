@@ -180,14 +180,14 @@ async def test_queue_commands_extend_ack_release_and_retry_leased_messages_by_to
     assert values == ("0", "1", "2", "3")
     leased = await command("queue", "peek", "jobs", "mail", "--state", "leased")
     assert [row[:4] + row[5:6] for row in cells(leased)[1:]] == [["0", value, value, "1", "[/me]"] for value in values]
-    for said in (
+    for arguments in (
         ("extend", tokens[3], "--lease-ms", "7200000"),
         ("ack", tokens[0]),
         ("release", tokens[1]),
         ("retry", tokens[2], "--delay-ms", "3600000", "--error", "busy"),
         ("park", tokens[3], "--reason", "bad", "--error", "[/tmp/x] is not there"),
     ):
-        assert (await command("queue", said[0], "jobs", "mail", *said[1:])).code == OK
+        assert (await command("queue", arguments[0], "jobs", "mail", *arguments[1:])).code == OK
     counted = (await command("queue", "describe", "jobs", "mail", "--json")).document["partitions"][0]
     assert {state: counted[state] for state in ("ready", "leased", "delayed", "parked", "done")} == {
         "ready": 2, "leased": 0, "delayed": 1, "parked": 1, "done": 1
@@ -320,8 +320,8 @@ async def test_group_commands_reset_commit_describe_and_delete_offsets(command: 
     unread = await command("consume", "jobs", "-p", "0", "--from", "1", "--max", "1", "--format", "json")
     began = CLOCK.wall_ms()
     as_json = (await command("group", "describe", "readers", "--json")).document
-    told = [(one["partition"], one["lag"], one["metadata"]) for one in as_json["partitions"]]
-    assert told == [(0, 4, "by ann"), (1, 0, "")]
+    lags = [(one["partition"], one["lag"], one["metadata"]) for one in as_json["partitions"]]
+    assert lags == [(0, 4, "by ann"), (1, 0, "")]
     behind_ms, nothing = (one["lag_ms"] for one in as_json["partitions"])
     assert began <= json.loads(unread.out)["append_time_ms"] + behind_ms <= CLOCK.wall_ms()
     assert nothing == 0
@@ -380,13 +380,15 @@ async def test_consume_commits_printed_records_and_leaves_its_group_on_sigterm(
 
 @pytest.mark.integration
 async def test_static_member_rejoins_its_partitions_without_a_rebalance(command: Command, nodes: LocalCluster) -> None:
-    told: list[Sequence[Partition]] = []
+    notifications: list[Sequence[Partition]] = []
     consume = ("consume", "jobs", "--group", "tills", "--instance", "till-1", "--max", "2", "--format", "json")
     async with raftmq.connect(nodes.bootstrap) as client:
         async with client.producer("jobs") as producer:
             for _ in range(4):
                 await producer.send(b"x", partition=1)
-        async with client.consumer("jobs", group="tills", on_assigned=told.append, on_revoked=told.append) as other:
+        async with client.consumer(
+            "jobs", group="tills", on_assigned=notifications.append, on_revoked=notifications.append
+        ) as other:
             await until(lambda: reads(other, 2))
             began = time.monotonic()
             first = await command(*consume)
@@ -396,7 +398,7 @@ async def test_static_member_rejoins_its_partitions_without_a_rebalance(command:
                 positions(first),
                 {member.instance_id: member.assigned for member in members},
                 positions(second),
-                list(told),
+                list(notifications),
             )
             down_s = time.monotonic() - began
     given = ("jobs", 1)
@@ -450,7 +452,7 @@ async def test_consume_command_commits_only_printed_records_and_none_in_manual_c
 
 
 @pytest.mark.parametrize(
-    ("arguments", "said"),
+    ("arguments", "expected_text"),
     [
         (("queue", "set", "jobs", "mail", "paused=maybe"), "paused must be true or false"),
         (("queue", "set", "jobs", "mail", "lease_ms=-1"), "lease_ms must be a number"),
@@ -476,10 +478,10 @@ async def test_consume_command_commits_only_printed_records_and_none_in_manual_c
     ],
 )
 async def test_invalid_queue_and_group_arguments_fail_before_connecting(
-    raftmq_command: Command, arguments: tuple[str, ...], said: str
+    raftmq_command: Command, arguments: tuple[str, ...], expected_text: str
 ) -> None:
     ended = await raftmq_command(*arguments)
-    assert (ended.code, said in ended.err) == (USAGE, True), ended.err
+    assert (ended.code, expected_text in ended.err) == (USAGE, True), ended.err
 
 
 @pytest.mark.parametrize("family", ["queue", "group", "quota"])
@@ -490,6 +492,6 @@ async def test_queue_group_and_quota_help_lists_every_subcommand(raftmq_command:
         "group": "list describe commit reset delete",
         "quota": "set list delete",
     }
-    told = await raftmq_command(family, "--help")
-    assert told.code == OK
-    assert [verb for verb in verbs[family].split() if f" {verb} " not in told.out] == []
+    result = await raftmq_command(family, "--help")
+    assert result.code == OK
+    assert [verb for verb in verbs[family].split() if f" {verb} " not in result.out] == []

@@ -59,9 +59,9 @@ async def test_quota_set_rejects_invalid_arguments(client_command: Command, clus
     unset = await client_command("quota", "set", "", "--requests", "1")
     assert (unset.code, quotas(cluster)) == (USAGE, {}), "an unset variable"
     assert "omit it to set the default quota" in unwrapped(unset.err)
-    told = await client_command("quota", "set", "--help")
+    result = await client_command("quota", "set", "--help")
     assert (
-        told.code,
-        "[CLIENT]" in told.out,
-        "Omit it for the default quota" in unwrapped(told.out),
+        result.code,
+        "[CLIENT]" in result.out,
+        "Omit it for the default quota" in unwrapped(result.out),
     ) == (OK, True, True)

@@ -38,15 +38,15 @@ def test_json_lines_are_sent_verbatim_with_a_field_as_key() -> None:
 
 
 @pytest.mark.parametrize(
-    ("line", "said"),
+    ("line", "expected_text"),
     [
         (b"{", "invalid JSON"),
         (b"[1]", "found an array, but each line must be a JSON object"),
         (b'{"a":1}', "there is no field 'k' among a"),
     ],
 )
-def test_invalid_json_line_is_rejected_with_the_reason(line: bytes, said) -> None:
-    with pytest.raises(RowError, match=said):
+def test_invalid_json_line_is_rejected_with_the_reason(line: bytes, expected_text) -> None:
+    with pytest.raises(RowError, match=expected_text):
         rows("json", line, "k")
 
 
@@ -82,7 +82,7 @@ def test_csv_parser_reads_the_output_of_csv_writer(table: list[list[str]]) -> No
 
 
 @pytest.mark.parametrize(
-    ("text", "key", "said"),
+    ("text", "key", "expected_text"),
     [
         (b"a,b\n1,2,3", "a", "the row has 3 fields, but the header has 2"),
         (b"a,b\n1", None, "the row has 1 field, but the header has 2"),
@@ -93,8 +93,8 @@ def test_csv_parser_reads_the_output_of_csv_writer(table: list[list[str]]) -> No
         (b"id,a,a\n1,2,3", "id", "a column 'a' more than once"),
     ],
 )
-def test_invalid_csv_row_is_rejected_with_the_reason(text: bytes, key: str | None, said) -> None:
-    with pytest.raises(RowError, match=said):
+def test_invalid_csv_row_is_rejected_with_the_reason(text: bytes, key: str | None, expected_text) -> None:
+    with pytest.raises(RowError, match=expected_text):
         rows("csv", text, key)
 
 

@@ -48,5 +48,5 @@ async def test_cluster_recover_rejects_a_wrong_plan_id(client_command: Command, 
     ((request, error),) = cluster.results(rpc_methods.RECOVER)
     assert (refused.code, request.plan_id, error.message in refused.err) == (REFUSED, "beef", True)
     cluster.script("Recover", Fault(answer=RecoverResponse(**PLAN)))
-    told = await client_command("cluster", "recover", "--json")
-    assert [group["lost"] for group in told.document["groups"]] == [[2, 3], [2, 3]]
+    result = await client_command("cluster", "recover", "--json")
+    assert [group["lost"] for group in result.document["groups"]] == [[2, 3], [2, 3]]

@@ -23,10 +23,10 @@ async def test_serve_exits_with_78_for_a_bad_config_and_75_for_an_address_that_m
     )
     with pytest.raises(ForeignAddress) as foreign:  # whether it may still appear depends on this machine
         with_bind_address(load(tmp_path / "away.yml").node(1))
-    for number, file, code, said in (
+    for number, file, code, expected_text in (
         ("1", "away.yml", 75 if foreign.value.may_appear else 78, "192.0.2.1"),
         ("2", "away.yml", 78, "there is no node 2"),
         ("1", "nothing.yml", 78, "No such file or directory"),
     ):
         ended = await raftmq_command("serve", "--node", number, "--config", file)
-        assert (ended.code, said in ended.err, "Traceback" in ended.err) == (code, True, False), ended.err
+        assert (ended.code, expected_text in ended.err, "Traceback" in ended.err) == (code, True, False), ended.err

@@ -82,8 +82,8 @@ def test_a_cluster_without_fault_is_healthy() -> None:
 
 
 def test_cluster_status_is_degraded_and_quotes_the_reason_that_an_unready_node_reports() -> None:
-    said = replace(GOOD, unready={1: (), 3: ("cluster: this node is refused: upgrade it",)})
-    assert str(status_formatting.health(said)) == "degraded: node 3: cluster: this node is refused: upgrade it"
+    snapshot = replace(GOOD, unready={1: (), 3: ("cluster: this node is refused: upgrade it",)})
+    assert str(status_formatting.health(snapshot)) == "degraded: node 3: cluster: this node is refused: upgrade it"
 
 
 def test_cluster_status_explains_an_unready_restarted_node_as_not_yet_admitted_to_the_cluster() -> None:
@@ -215,21 +215,21 @@ def test_cluster_status_reports_a_broken_link_between_nodes_without_calling_one_
 
 
 def test_cluster_status_names_the_lagging_consumer_group_for_which_producers_are_throttled() -> None:
-    told = surveyed(1, 2, 3, restraints=(Restraint("orders", (0,), "consumer group audit is behind", "audit"),))
+    snapshot = surveyed(1, 2, 3, restraints=(Restraint("orders", (0,), "consumer group audit is behind", "audit"),))
     assert (
-        str(status_formatting.health(told))
+        str(status_formatting.health(snapshot))
         == "degraded: producers of orders are throttled: consumer group audit is behind"
     )
-    assert rendered_status(told).count("9.8.7") == 3
+    assert rendered_status(snapshot).count("9.8.7") == 3
 
 
 def with_access(snapshot: Snapshot, **access: Any) -> Snapshot:
     """As if each node had said this of its client port."""
     assert snapshot.survey is not None
     views = {
-        node: replace(said, view=replace(said.view, **access))
-        for node, said in snapshot.survey.views.items()
-        if said.view
+        node: replace(description, view=replace(description.view, **access))
+        for node, description in snapshot.survey.views.items()
+        if description.view
     }
     return replace(snapshot, survey=replace(snapshot.survey, views=views))
 
@@ -368,9 +368,13 @@ def test_cluster_status_names_the_nodes_that_keep_the_cluster_version_from_being
     assert status_formatting.version_line(version, nodes) == line
     shown = replace(GOOD, cluster=replace(CLUSTER, nodes=nodes, version=version))
     assert line in " ".join(rendered_status(shown).split())
-    told = status_formatting.as_json(shown)["version"]
-    assert isinstance(told, dict)
-    assert (told["version"], told["behind"], told["unheard"]) == (version.version, version.behind, version.unheard)
+    version_json = status_formatting.as_json(shown)["version"]
+    assert isinstance(version_json, dict)
+    assert (version_json["version"], version_json["behind"], version_json["unheard"]) == (
+        version.version,
+        version.behind,
+        version.unheard,
+    )
 
 
 def test_status_omits_the_cluster_version_if_the_node_does_not_report_it() -> None:
@@ -388,5 +392,5 @@ def test_status_json_encodes_bytes_as_hex() -> None:
 
 
 def test_status_json_has_null_replicas_for_an_unreachable_node() -> None:
-    told = status_formatting.as_json(replace(GOOD, replicas={1: (), 2: None}))["replicas"]
-    assert told == {"1": [], "2": None}
+    replicas = status_formatting.as_json(replace(GOOD, replicas={1: (), 2: None}))["replicas"]
+    assert replicas == {"1": [], "2": None}

@@ -15,15 +15,15 @@ from tests.support.client.cluster import Cluster
 
 
 @pytest.mark.parametrize(
-    ("milliseconds", "told"),
+    ("milliseconds", "expected"),
     [(604_800_000, "7d"), (5_400_000, "90m"), (7_200_000, "2h"), (1_000, "1s"), (1_500, "1500 ms"), (0, "0 ms")],
 )
-def test_duration_is_formatted_in_option_syntax(milliseconds: int, told: str) -> None:
-    assert span(milliseconds) == told
+def test_duration_is_formatted_in_option_syntax(milliseconds: int, expected: str) -> None:
+    assert span(milliseconds) == expected
 
 
 @pytest.mark.parametrize(
-    ("digits", "told"),
+    ("digits", "expected"),
     [
         ("20261219", "2026-12-19"),
         ("20261219083000", "2026-12-19T08:30:00"),
@@ -35,8 +35,8 @@ def test_duration_is_formatted_in_option_syntax(milliseconds: int, told: str) ->
         ("120", ""),
     ],
 )
-def test_cli_suggests_the_iso_8601_form_of_a_time_option_given_as_bare_digits(digits: str, told: str) -> None:
-    assert meant_by(digits) == told
+def test_cli_suggests_the_iso_8601_form_of_a_time_option_given_as_bare_digits(digits: str, expected: str) -> None:
+    assert meant_by(digits) == expected
 
 
 def test_epoch_milliseconds_are_not_parsed_as_a_compact_date() -> None:

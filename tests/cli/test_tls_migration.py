@@ -29,7 +29,7 @@ KINDS = {
 
 
 @pytest.mark.parametrize(
-    ("nodes", "said"),
+    ("nodes", "expected_text"),
     [
         ("plain plain plain", "None"),
         ("tls tls tls", "None"),
@@ -51,9 +51,9 @@ KINDS = {
         ("tls plain both", "node 2 without TLS and node 1 with TLS only cannot communicate"),
     ],
 )
-def test_tls_migration_status_names_the_current_and_next_step(nodes: str, said: str) -> None:
+def test_tls_migration_status_names_the_current_and_next_step(nodes: str, expected_text: str) -> None:
     found = progress({number: KINDS[kind] for number, kind in enumerate(nodes.split(), start=1)})
-    assert re.search(said, str(found))
+    assert re.search(expected_text, str(found))
 
 
 def test_missing_acl_rules_are_shown_as_acl_allow_commands() -> None:

@@ -25,8 +25,11 @@ async def test_hung_transaction_can_be_listed_described_and_aborted(client_comma
                 transaction.open_for.FromMilliseconds(7_500)
 
     cluster.create("bills", partitions=4)
-    cluster.edits["ListTransactions"] = lambda told: open_for_long(*told.transactions)
-    cluster.edits["DescribeTransaction"] = lambda told: (open_for_long(told.transaction), told.groups.append("nightly"))
+    cluster.edits["ListTransactions"] = lambda response: open_for_long(*response.transactions)
+    cluster.edits["DescribeTransaction"] = lambda response: (
+        open_for_long(response.transaction),
+        response.groups.append("nightly"),
+    )
     assert (await client_command("transaction", "list")).err == "no transactions\n"
 
     async def hang(client: raftmq.Client) -> None:

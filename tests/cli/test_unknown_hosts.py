@@ -29,10 +29,10 @@ async def test_unresolvable_host_name_is_reported_as_a_dns_failure(
             pass
     assert explain_unknown_name(refused.value) is None, "nothing listens there: the name is not to blame"
 
-    told = explain_unknown_name(Unavailable("cannot connect to brokre:1", metadata={"host": "brokre"}))
-    assert told is not None
-    assert told.message.endswith("brokre:1: the name 'brokre' cannot be resolved (Name or service not known)")
-    assert told.code is ExitCode.UNAVAILABLE
+    explanation = explain_unknown_name(Unavailable("cannot connect to brokre:1", metadata={"host": "brokre"}))
+    assert explanation is not None
+    assert explanation.message.endswith("brokre:1: the name 'brokre' cannot be resolved (Name or service not known)")
+    assert explanation.code is ExitCode.UNAVAILABLE
     assert explain_unknown_name(NoLeader("x")) is None
 
 

@@ -47,8 +47,8 @@ async def test_cluster_is_started_with_up_used_and_stopped_with_down(
         assert (await raftmq_command("topic", "create", "orders")).code == 0
         assert (await raftmq_command("produce", "orders", "-p", "1", stdin=b"one\ntwo\n")).code == 0
         assert (await raftmq_command("consume", "orders")).out == "one\ntwo\n"
-        told = await raftmq_command("topic", "producers", "orders", "--json")
-        assert [(one["partition"], one["first_sequence"], one["last_offset"]) for one in told.document] == [(1, 0, 1)]
+        result = await raftmq_command("topic", "producers", "orders", "--json")
+        assert [(one["partition"], one["first_sequence"], one["last_offset"]) for one in result.document] == [(1, 0, 1)]
         assert (await raftmq_command("cluster", "status")).code == 0
         pid = int(cluster_file.with_name("data").joinpath("n3.pid").read_text())
         os.kill(pid, signal.SIGKILL)
@@ -121,20 +121,20 @@ async def test_overload_demo_accounts_for_every_record_as_accepted_rejected_or_o
     raftmq_command: Command, cluster_file: Path, tmp_path: Path
 ) -> None:
     ended = await raftmq_command("demo", "flash-sale", "--seconds", "2", "--json")
-    told = ended.document
-    checks = {check["name"]: check["passed"] for check in told["checks"]}
+    report = ended.document
+    checks = {check["name"]: check["passed"] for check in report["checks"]}
     assert {name: checks[name] for name in CANNOT_FAIL_FOR_WANT_OF_TIME} == dict.fromkeys(
         CANNOT_FAIL_FOR_WANT_OF_TIME, True
     ), ended.out + ended.err
     assert len(checks) == 7
-    assert told["offered"] == 3 * 20 + 2 * 2_000
-    assert told["accepted"] + told["refused"] + told["unknown"] == told["offered"]
-    assert told["accepted"] >= 3 * 20, "there was room for the first ones"
-    assert told["refused"] == sum(told["reasons"].values())
-    assert told["memory_before_mib"].keys() == told["memory_peak_mib"].keys() == {"1", "2", "3"}
-    assert told["passed"] == all(checks.values())
-    assert ended.code == (0 if told["passed"] else 1)
-    assert (tmp_path / "data/demo").exists() != told["passed"], "data and logs are left where it failed"
+    assert report["offered"] == 3 * 20 + 2 * 2_000
+    assert report["accepted"] + report["refused"] + report["unknown"] == report["offered"]
+    assert report["accepted"] >= 3 * 20, "there was room for the first ones"
+    assert report["refused"] == sum(report["reasons"].values())
+    assert report["memory_before_mib"].keys() == report["memory_peak_mib"].keys() == {"1", "2", "3"}
+    assert report["passed"] == all(checks.values())
+    assert ended.code == (0 if report["passed"] else 1)
+    assert (tmp_path / "data/demo").exists() != report["passed"], "data and logs are left where it failed"
 
 
 async def test_demo_with_keep_leaves_a_usable_cluster_that_down_stops(

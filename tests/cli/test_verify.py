@@ -18,10 +18,10 @@ pytestmark = pytest.mark.extended
 
 async def test_verify_reports_an_intact_data_directory_as_sound(raftmq_command: Command, tmp_path: Path) -> None:
     make_disk(tmp_path / "data")
-    told = await raftmq_command("verify", "data")
-    assert told.code == 0, told.err
-    assert "sound: nothing is lost or damaged" in told.out
-    assert told.out.count("whole") == 3
+    result = await raftmq_command("verify", "data")
+    assert result.code == 0, result.err
+    assert "sound: nothing is lost or damaged" in result.out
+    assert result.out.count("whole") == 3
     document = (await raftmq_command("verify", "data", "--json")).document
     assert document["verdict"] == "sound"
     assert [one["next_index"] for one in document["replicas"]] == [2, 41, 41]
@@ -30,10 +30,10 @@ async def test_verify_reports_an_intact_data_directory_as_sound(raftmq_command: 
 async def test_verify_reports_a_damaged_sync_checkpoint(raftmq_command: Command, tmp_path: Path) -> None:
     make_disk(tmp_path / "data")
     (tmp_path / "data" / "marker").write_bytes(b"scratched")
-    told = await raftmq_command("verify", "data")
-    assert told.code == 1
-    assert "error marker: the sync checkpoint is damaged" in told.out
-    assert "damaged: 1 error found" in told.out
+    result = await raftmq_command("verify", "data")
+    assert result.code == 1
+    assert "error marker: the sync checkpoint is damaged" in result.out
+    assert "damaged: 1 error found" in result.out
     document = (await raftmq_command("verify", "data", "--json")).document
     assert (document["verdict"], document["findings"][0]["place"]) == ("damaged", "marker")
 
@@ -43,10 +43,10 @@ async def test_verify_rejects_a_path_that_is_not_a_data_directory(raftmq_command
         ("nothing", "there is no directory nothing"),
         (".", "neither a sync checkpoint nor a database"),
     ):
-        told = await raftmq_command("verify", argument)
-        assert told.code == 2
-        assert words in told.err
-        assert "Traceback" not in told.err
+        result = await raftmq_command("verify", argument)
+        assert result.code == 2
+        assert words in result.err
+        assert "Traceback" not in result.err
 
 
 async def test_backup_verify_and_restore_commands_each_name_a_partition_absent_from_the_backup(
@@ -60,16 +60,20 @@ async def test_backup_verify_and_restore_commands_each_name_a_partition_absent_f
     restore_node(whole, plan_restore(whole, config(1, 2, 3), RESTORE_ID), NodeId(1), tmp_path / "n1", lambda _: None)
     lacks = "missing: partition 0 of clicks: it was not on the disk that was backed up"
 
-    told = await raftmq_command("backup", "left", "--data", "n1")
-    assert (told.code, "the backup is incomplete: 1 partition could not be read" in told.err, lacks in told.err) == (
+    result = await raftmq_command("backup", "left", "--data", "n1")
+    assert (
+        result.code,
+        "the backup is incomplete: 1 partition could not be read" in result.err,
+        lacks in result.err,
+    ) == (
         1,
         True,
         True,
     )
-    told = await raftmq_command("verify", "left")
-    assert (told.code, "incomplete: 1 partition" in told.out, lacks in told.out) == (1, True, True)
+    result = await raftmq_command("verify", "left")
+    assert (result.code, "incomplete: 1 partition" in result.out, lacks in result.out) == (1, True, True)
     (tmp_path / "cluster.yml").write_text(
         "cluster: new\nnodes:\n- {id: 1, client_port: 7401, peer_port: 7501, http_port: 7601, data: new}\n"
     )
-    told = await raftmq_command("restore", "left")
-    assert (told.code, f"{lacks}. Restored without records" in told.err) == (0, True)
+    result = await raftmq_command("restore", "left")
+    assert (result.code, f"{lacks}. Restored without records" in result.err) == (0, True)

@@ -104,13 +104,13 @@ class PartitionListener:
 
 
 def consumer(
-    coordinator: Coordinator, told: PartitionListener, commit: CommitMode = "manual", instance_id: str = ""
+    coordinator: Coordinator, listener: PartitionListener, commit: CommitMode = "manual", instance_id: str = ""
 ) -> GroupConsumer:
     async def topic(_name: str) -> None: ...
 
     router: Any = SimpleNamespace(metadata=SimpleNamespace(topic=topic))
     member = MemberSettings(("orders",), 1, HOUR_MS, HOUR_MS, instance_id=instance_id)
-    settings = GroupSettings(commit, 1, "earliest", HOUR_MS, 0, on_lost=told)
+    settings = GroupSettings(commit, 1, "earliest", HOUR_MS, 0, on_lost=listener)
     return GroupConsumer(("orders",), router, coordinator, cast(FetchSettings, None), member, settings)
 
 

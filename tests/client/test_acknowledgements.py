@@ -89,9 +89,9 @@ async def publish(*answers: Any) -> AckReceipt:
 
 
 async def test_ack_and_publish_is_retried_after_a_lost_response() -> None:
-    told = await publish(Unavailable("the connection broke", outcome=Outcome.UNKNOWN), published())
-    assert told.receipt is not None
-    assert (told.receipt.base_offset, told.receipt.attempts) == (7, 2)
+    result = await publish(Unavailable("the connection broke", outcome=Outcome.UNKNOWN), published())
+    assert result.receipt is not None
+    assert (result.receipt.base_offset, result.receipt.attempts) == (7, 2)
 
 
 async def test_atomic_ack_and_publish_after_lease_expiry_raises_lease_expired_with_outcome_not_applied() -> None:
@@ -231,8 +231,8 @@ async def test_ack_with_a_non_bytes_deduplication_key_fails_without_blocking_con
         async with broker.message(offset) as message:
             await message.ack(processed_key=key)
 
-    told = await asyncio.gather(work(7, b"7"), work(8, "8"), work(9, b"9"), return_exceptions=True)
-    assert [type(one) for one in told] == [type(None), InvalidArgument, type(None)]
+    results = await asyncio.gather(work(7, b"7"), work(8, "8"), work(9, b"9"), return_exceptions=True)
+    assert [type(one) for one in results] == [type(None), InvalidArgument, type(None)]
     assert sorted(token for verdict in broker.asked for token in verdict.tokens) == [b"7", b"8", b"9"]
     [retry] = [verdict for verdict in broker.asked if isinstance(verdict, queue_pb2.RetryRequest)]
     assert retry.tokens == [b"8"]
@@ -243,8 +243,8 @@ async def test_ack_rejected_by_the_broker_does_not_fail_other_acks() -> None:
     broker = Broker()
     keys = [b"", b"x" * 257, b"", b"x" * 300, b""]
     acks = (broker.message(number).ack(processed_key=key) for number, key in enumerate(keys))
-    told = await asyncio.gather(*acks, return_exceptions=True)
-    assert [type(one) for one in told] == [bool, InvalidArgument, bool, InvalidArgument, bool]
+    results = await asyncio.gather(*acks, return_exceptions=True)
+    assert [type(one) for one in results] == [bool, InvalidArgument, bool, InvalidArgument, bool]
     assert sorted(token for ack in broker.asked for token in ack.tokens) == [b"0", b"2", b"4"]
 
 

@@ -46,7 +46,7 @@ async def test_create_topic_with_exist_ok_returns_the_existing_topic(client: Cli
 
 
 @pytest.mark.parametrize(
-    ("given", "told"),
+    ("given", "expected_text"),
     [
         ({"retention": 7}, "no option retention; did you mean retention_ms?"),
         ({"if_not_exists": True}, "no option if_not_exists"),
@@ -57,11 +57,11 @@ async def test_create_topic_with_exist_ok_returns_the_existing_topic(client: Cli
     ],
 )
 async def test_unknown_or_mistyped_topic_setting_is_named_in_the_error(
-    client: Client, given: dict[str, Any], told: str
+    client: Client, given: dict[str, Any], expected_text: str
 ) -> None:
     """The error must not be a bare KeyError or a protobuf error."""
     for change in (client.admin.create_topic, client.admin.alter_topic):
-        with pytest.raises(errors.InvalidArgument, match=re.escape(told)) as caught:
+        with pytest.raises(errors.InvalidArgument, match=re.escape(expected_text)) as caught:
             await change("a", **given)
         assert caught.value.field == next(iter(given))
 
@@ -174,8 +174,10 @@ async def test_out_of_range_number_is_rejected_with_its_field_name(
 
 async def test_cluster_api_describes_nodes_replicas_and_server_info(cluster: Cluster, client: Client) -> None:
     cluster.create("t")
-    cluster.edits["DescribeCluster"] = lambda told: [node.last_heard.FromMilliseconds(250) for node in told.nodes]
-    cluster.edits["ListReplicas"] = lambda told: [one.lag.update({2: 7}) for one in told.replicas if one.lag]
+    cluster.edits["DescribeCluster"] = lambda response: [
+        node.last_heard.FromMilliseconds(250) for node in response.nodes
+    ]
+    cluster.edits["ListReplicas"] = lambda response: [one.lag.update({2: 7}) for one in response.replicas if one.lag]
     cluster_id = cluster.call(rpc_methods.GET_METADATA).header.cluster_id
     description = await client.cluster.describe()
     assert (description.cluster_id, description.name, description.controller) == (cluster_id, "sim", 1)

@@ -93,15 +93,15 @@ class TestConsumer:
     ) -> None:
         """Another member may have its records."""
         (bills,) = cluster.create("bills")
-        told = PartitionListener()
-        async with consumer(ledger, told) as orders:
+        listener = PartitionListener()
+        async with consumer(ledger, listener) as orders:
 
             async def work() -> None:
                 async with client.transaction(BILLING, orders) as transaction:
                     await transaction.send("bills", (await anext(orders)).value)
                     ledger.expel_all()
                     orders._membership.refused(orders.member_id)
-                    await told.is_lost.wait()
+                    await listener.is_lost.wait()
 
             with pytest.raises(errors.StaleMember, match="orders/0"):
                 await work()

@@ -98,8 +98,8 @@ async def test_records_published_through_an_exchange_carry_their_routing_key_in_
         records = [await anext(consumer) for _ in range(3)]
         await client.reply(records[2], b"!")
     assert (await asked).value == b"!"
-    told = [(record.value, header(record, "raftmq-routing-key")) for record in records]
-    assert told == [(b"1", b"x.1"), (b"2", b"x.1"), (b"3", b"x.2")]
+    values_and_keys = [(record.value, header(record, "raftmq-routing-key")) for record in records]
+    assert values_and_keys == [(b"1", b"x.1"), (b"2", b"x.1"), (b"3", b"x.2")]
 
 
 async def test_publish_retries_failed_topics_without_duplicates(cluster: Cluster, client: Client) -> None:
@@ -118,8 +118,8 @@ async def test_permanent_publish_error_lists_failed_and_appended_topics(cluster:
     with pytest.raises(errors.MessageTooLarge) as caught:
         await client.publish("events", b"v", routing_key="x", message_id="m")
     assert caught.value.outcome is Outcome.UNKNOWN
-    told = caught.value.metadata
-    assert (told["failed"], told["appended"], told["message_id"]) == ("b", "a", "m")
+    metadata = caught.value.metadata
+    assert (metadata["failed"], metadata["appended"], metadata["message_id"]) == ("b", "a", "m")
     published = await client.publish("events", b"v", routing_key="x", message_id="m", raise_errors=False)
     assert [one.topic for one in published.failed] == ["b"]
     await client.publish("events", b"v", routing_key="x", message_id="m")

@@ -17,8 +17,8 @@ pytestmark = pytest.mark.usefixtures("records")
 
 async def test_expelled_member_stops_reading_and_rejoins_immediately() -> None:
     coordinator = Coordinator()
-    told = PartitionListener()
-    async with consumer(coordinator, told) as member:
+    listener = PartitionListener()
+    async with consumer(coordinator, listener) as member:
         await anext(member)
         await member.commit()
         record = await anext(member)
@@ -32,27 +32,27 @@ async def test_expelled_member_stops_reading_and_rejoins_immediately() -> None:
         await member.commit()
         assert coordinator.committed == 2
     assert len(set(coordinator.joined)) == len(coordinator.joined) == 2
-    assert told.lost == [[KEY]], "once"
+    assert listener.lost == [[KEY]], "once"
 
 
 async def test_member_rejoins_when_an_auto_commit_reveals_its_expulsion() -> None:
     coordinator = Coordinator()
-    told = PartitionListener()
-    async with consumer(coordinator, told, commit="after") as member:
+    listener = PartitionListener()
+    async with consumer(coordinator, listener, commit="after") as member:
         await anext(member)
         coordinator.expel_all()
         await anext(member)  # the first is done, and to be committed
         await coordinator.is_joined.wait()
-        await told.is_lost.wait()
+        await listener.is_lost.wait()
     assert len(set(coordinator.joined)) == 2
 
 
 async def test_fenced_static_member_does_not_rejoin() -> None:
     """Commits do not carry the instance id, so only a heartbeat reveals that another member has it now."""
     coordinator = Coordinator()
-    told = PartitionListener()
+    listener = PartitionListener()
     coordinator.is_fenced = True
-    async with consumer(coordinator, told, instance_id="till-1") as member:
+    async with consumer(coordinator, listener, instance_id="till-1") as member:
         await anext(member)
         coordinator.expel_all()
         with pytest.raises(UnknownMember):
@@ -65,9 +65,9 @@ async def test_fenced_static_member_does_not_rejoin() -> None:
 async def test_member_does_not_rejoin_if_a_heartbeat_confirms_its_membership() -> None:
     """The commit was rejected by a coordinator with outdated state."""
     coordinator = Coordinator()
-    told = PartitionListener()
+    listener = PartitionListener()
     coordinator.is_forgiving = True
-    async with consumer(coordinator, told) as member:
+    async with consumer(coordinator, listener) as member:
         await anext(member)
         coordinator.expel_all()
         with pytest.raises(UnknownMember):
@@ -80,9 +80,9 @@ async def test_member_does_not_rejoin_if_a_heartbeat_confirms_its_membership() -
 async def test_on_assigned_is_not_called_if_the_group_session_timed_out_during_offset_fetch() -> None:
     """The process may have been suspended, for example, and the partition may now belong to another member."""
     coordinator = Coordinator()
-    told = PartitionListener()
+    listener = PartitionListener()
     fetched: list[int] = []
-    member = consumer(coordinator, told)
+    member = consumer(coordinator, listener)
 
     def assigned(_: Sequence[Partition]) -> None:
         assert len(fetched) == 2, "the second time its session is valid"
@@ -101,10 +101,10 @@ async def test_on_assigned_is_not_called_if_the_group_session_timed_out_during_o
 
 async def test_group_consumer_keeps_its_partitions_after_a_rejection_meant_for_another_member_id() -> None:
     coordinator = Coordinator()
-    told = PartitionListener()
-    async with consumer(coordinator, told) as member:
+    listener = PartitionListener()
+    async with consumer(coordinator, listener) as member:
         await anext(member)
         member._membership.refused("somebody else")
         assert member.assignment == (KEY,)
         assert (await anext(member)).offset == 1
-    assert not told.lost
+    assert not listener.lost

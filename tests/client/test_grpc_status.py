@@ -43,12 +43,14 @@ def test_grpc_error_text_trailers_carry_retriable_retry_after_and_short_ascii_me
         "Odd name": "1",
     }
     sent = errors.QuotaExceeded("slower", retry_after_ms=250, metadata=metadata)
-    told = dict(grpc_status.encode(sent).trailers)
-    assert (told["raftmq-retriable"], told["raftmq-retry-after-ms"]) == ("true", "250")
-    assert {name: value for name, value in told.items() if "metadata" in name} == {"raftmq-metadata-next_offset": "17"}
-    told = dict(grpc_status.encode(errors.UnknownTopic("none")).trailers)
-    assert told["raftmq-retriable"] == "false"
-    assert "raftmq-retry-after-ms" not in told
+    trailers = dict(grpc_status.encode(sent).trailers)
+    assert (trailers["raftmq-retriable"], trailers["raftmq-retry-after-ms"]) == ("true", "250")
+    assert {name: value for name, value in trailers.items() if "metadata" in name} == {
+        "raftmq-metadata-next_offset": "17"
+    }
+    trailers = dict(grpc_status.encode(errors.UnknownTopic("none")).trailers)
+    assert trailers["raftmq-retriable"] == "false"
+    assert "raftmq-retry-after-ms" not in trailers
 
 
 def test_grpc_status_message_of_an_invalid_argument_error_names_the_field_exactly_once() -> None:

@@ -220,20 +220,20 @@ async def test_queue_message_is_retried_as_a_failure_if_its_handler_awaits_a_can
 
 
 async def test_retry_policy_awaits_an_async_on_wait_callback_between_attempts() -> None:
-    told: list[str] = []
+    messages: list[str] = []
 
     async def tell(error: RaftmqError, _waited_ms: int) -> None:
         await asyncio.sleep(0)
-        told.append(error.message)
+        messages.append(error.message)
 
     async def attempt() -> bool:
-        if not told:
+        if not messages:
             raise NoLeader("nobody leads")
         return True
 
     policy = RetryPolicy(initial_ms=1, max_ms=1, on_wait=tell)
     assert await policy.call(attempt, lambda _: True, timeout_ms=60_000)
-    assert told == ["nobody leads"]
+    assert messages == ["nobody leads"]
 
 
 @pytest.mark.parametrize(("attempt", "fails"), [(3, False), (12, True)])

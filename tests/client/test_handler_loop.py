@@ -41,17 +41,17 @@ class PiggybackPartition(Partition):
 
 async def handled(partition: Partition, most: int, concurrency: int, prefetch: int | None = None) -> list[int]:
     """Run a handler until it has seen `most` messages, and return their offsets."""
-    got = []
+    offsets = []
     stop = asyncio.Event()
 
     async def handle(message: QueueMessage) -> None:
-        got.append(message.offset)
-        if len(got) >= most:
+        offsets.append(message.offset)
+        if len(offsets) >= most:
             stop.set()
 
     async with partition.worker(prefetch) as worker:
         await worker.run(handle, concurrency=concurrency, stop=stop)
-    return got
+    return offsets
 
 
 async def test_worker_piggybacks_acks_on_its_next_receive() -> None:
@@ -90,15 +90,15 @@ class SlowToSettle(Partition):
 
 async def test_queue_worker_handles_the_next_message_without_waiting_for_the_previous_ack() -> None:
     partition = SlowToSettle(3)
-    got = []
+    offsets = []
     stop = asyncio.Event()
 
     async def handle(message: QueueMessage) -> None:
-        got.append(message.offset)
+        offsets.append(message.offset)
 
     async with partition.worker() as worker:
         running = asyncio.create_task(worker.run(handle, stop=stop))
-        await until(lambda: len(got) == 3)
+        await until(lambda: len(offsets) == 3)
         assert partition.acked == []
         stop.set()
         for _ in range(5):
@@ -106,7 +106,7 @@ async def test_queue_worker_handles_the_next_message_without_waiting_for_the_pre
         assert not running.done(), "it waits for the acknowledgements"
         partition.settles.set()
         await running
-    assert got == [0, 1, 2]
+    assert offsets == [0, 1, 2]
     assert sorted(partition.acked) == [b"0", b"1", b"2"]
 
 

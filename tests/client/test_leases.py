@@ -65,8 +65,8 @@ async def test_queue_worker_releases_messages_the_application_dropped_without_ac
             clock.advance(LEASE_MS / 3_000)
             await until(lambda calls=calls: len(partition.extended) > calls or partition.given_back)  # type: ignore[misc]
         await until(lambda: len(partition.given_back) >= 99)
-    (told,) = [line for line in caplog.messages if "without being settled" in line]
-    assert "ack, release, retry or park" in told
+    (warning,) = [line for line in caplog.messages if "without being settled" in line]
+    assert "ack, release, retry or park" in warning
 
 
 async def test_queue_message_garbage_collected_in_another_thread_frees_its_prefetch_slot(

@@ -104,7 +104,7 @@ async def test_commit_below_the_committed_offset_raises() -> None:
 
 
 @pytest.mark.parametrize(
-    ("offsets", "metadata", "error", "field", "said"),
+    ("offsets", "metadata", "error", "field", "expected_text"),
     [
         (
             {KEY: 1, ("orders", 1): 1},
@@ -133,12 +133,12 @@ async def test_commit_below_the_committed_offset_raises() -> None:
     ],
 )
 async def test_invalid_commit_raises_and_commits_nothing(
-    offsets: Any, metadata: Any, error: type[RaftmqError], field: str, said
+    offsets: Any, metadata: Any, error: type[RaftmqError], field: str, expected_text
 ) -> None:
     ledger = RecordingCoordinator()
     async with consumer(ledger, PartitionListener()) as member:
         await anext(member)
-        with pytest.raises(error, match=said) as caught:
+        with pytest.raises(error, match=expected_text) as caught:
             await member.commit(offsets, metadata=metadata)
     assert (caught.value.field, caught.value.outcome, ledger.commits) == (field, Outcome.NOT_APPLIED, [])
 

@@ -105,7 +105,9 @@ async def test_producer_finds_a_topic_that_one_node_does_not_know_yet(
     cluster.script("GetMetadata", None, Fault(refuse=failure))
 
     before = cluster.count("GetMetadata")
-    cluster.edits["GetMetadata"] = lambda told: cluster.count("GetMetadata") > before + 1 or told.ClearField("topics")
+    cluster.edits["GetMetadata"] = lambda response: (
+        cluster.count("GetMetadata") > before + 1 or response.ClearField("topics")
+    )
     async with client.producer("t") as producer:
         await producer.send(b"a")
 

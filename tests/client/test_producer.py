@@ -628,8 +628,8 @@ async def test_cancelling_one_send_future_still_stores_every_record_of_its_batch
 
 async def test_keyless_records_avoid_partitions_without_a_leader(cluster: Cluster, client: Client) -> None:
     cluster.create("t", partitions=3)
-    cluster.edits["GetMetadata"] = lambda told: [
-        told.topics[0].partitions[at].ClearField("leader_node_id") for at in (0, 2)
+    cluster.edits["GetMetadata"] = lambda response: [
+        response.topics[0].partitions[at].ClearField("leader_node_id") for at in (0, 2)
     ]
     async with client.producer("t", max_batch_records=1) as producer:
         receipts = await asyncio.gather(*(producer.send_nowait(b"v") for _ in range(4)))

@@ -51,12 +51,12 @@ async def test_client_readme_examples_run(
     await run(next(blocks), known)(client, [b"1", b"2"])
     assert cluster.topics["lines"][0].values() == [b"1", b"2"]
 
-    told: list[asyncio.Future[raftmq.RecordReceipt]] = []
+    futures: list[asyncio.Future[raftmq.RecordReceipt]] = []
     offer = run(next(blocks), known)
     async with client.producer("orders", buffer_bytes=100) as producer:
-        assert offer(producer, b"reading", told.append)
-        assert not offer(producer, b"r" * 60, told.append)
-    assert [future.result().offset for future in told] == [1]
+        assert offer(producer, b"reading", futures.append)
+        assert not offer(producer, b"r" * 60, futures.append)
+    assert [future.result().offset for future in futures] == [1]
 
     bill = run(next(blocks), known)
     assert [await bill(client, b"42"), await bill(client, b"42")] == [True, False]

@@ -43,18 +43,18 @@ async def test_no_record_is_delivered_before_on_assigned_returns() -> None:
 
 
 async def test_on_assigned_is_retried_after_a_transient_error() -> None:
-    told: list[Sequence[Partition]] = []
+    assignments: list[Sequence[Partition]] = []
     member = consumer(Coordinator(), PartitionListener())
 
     def load(partitions: Sequence[Partition]) -> None:
-        told.append(partitions)
-        if len(told) == 1:
+        assignments.append(partitions)
+        if len(assignments) == 1:
             raise Unavailable("a dependency is down")
 
     member._settings = replace(member._settings, on_assigned=load)
     async with member:
         assert (await anext(member)).offset == 0
-    assert told == [[KEY], [KEY]]
+    assert assignments == [[KEY], [KEY]]
 
 
 class NoOffsetsCoordinator(Coordinator):
@@ -195,9 +195,9 @@ class RevokingCoordinator(Coordinator):
 async def test_on_revoked_is_called_once_even_if_the_commit_is_retried(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(group_consumer, "RETRY_S", 0)
     coordinator = RevokingCoordinator()
-    told = PartitionListener()
+    listener = PartitionListener()
     member = consumer(coordinator, PartitionListener(), commit="after")
-    member._settings = replace(member._settings, on_revoked=told, commit_interval_ms=HOUR_MS)
+    member._settings = replace(member._settings, on_revoked=listener, commit_interval_ms=HOUR_MS)
     commit = member._commits.commit
     is_committed = asyncio.Event()
     failures = [DeadlineExceeded("no answer")] * 2
@@ -214,7 +214,7 @@ async def test_on_revoked_is_called_once_even_if_the_commit_is_retried(monkeypat
         await anext(member)
         coordinator.is_over.set()
         await is_committed.wait()
-    assert told.lost == [[KEY]]
+    assert listener.lost == [[KEY]]
 
 
 class ReassigningCoordinator(RevokingCoordinator):

@@ -67,10 +67,10 @@ async def test_rpcs_to_a_node_that_stops_answering_liveness_probes_fail_before_t
         channel.call(rpc_methods.FETCH, fetch, timeout_ms=60_000, load=Load(received=MIB)),
         channel.produce(broker_pb2.ProduceRequest(topic="t"), timeout_ms=60_000),
     ]
-    told = await asyncio.gather(*polls, return_exceptions=True)
-    assert [type(error) for error in told] == [errors.Unavailable] * 3
-    assert all(isinstance(one, errors.Unavailable) and one.outcome is Outcome.UNKNOWN for one in told)
-    assert all(isinstance(one, errors.RaftmqError) and grpc_status.is_bare(one) for one in told)
+    results = await asyncio.gather(*polls, return_exceptions=True)
+    assert [type(error) for error in results] == [errors.Unavailable] * 3
+    assert all(isinstance(one, errors.Unavailable) and one.outcome is Outcome.UNKNOWN for one in results)
+    assert all(isinstance(one, errors.RaftmqError) and grpc_status.is_bare(one) for one in results)
     assert channel.avoided
     monkeypatch.undo()
     relay.backward.set()

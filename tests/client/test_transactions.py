@@ -292,7 +292,7 @@ async def test_expired_transactional_id_is_initialized_again(
 
 async def test_admin_lists_describes_and_aborts_transactions(cluster: Cluster, client: Client) -> None:
     cluster.create("bills", partitions=4)
-    cluster.edits["DescribeTransaction"] = lambda told: told.groups.append("nightly")
+    cluster.edits["DescribeTransaction"] = lambda response: response.groups.append("nightly")
 
     async def hang() -> None:
         async with client.transaction("billing") as transaction:

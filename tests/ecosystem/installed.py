@@ -83,6 +83,6 @@ def java(version_min: int = 17) -> list[str]:
 
 
 def _version(java: str) -> int:
-    told = subprocess.run([java, "-version"], capture_output=True, text=True, check=False).stderr
-    found = re.search(r'version "(\d+)', told)
+    stderr = subprocess.run([java, "-version"], capture_output=True, text=True, check=False).stderr
+    found = re.search(r'version "(\d+)', stderr)
     return int(found.group(1)) if found else 0

@@ -55,8 +55,8 @@ class Worker:
         return self._ask("", {"name": name, "config": {"tasks.max": "1", **config}}) is not None
 
     def runs(self, *names: str) -> bool:
-        told = [self._ask(f"/{name}/status", None) for name in names]
-        return all(status and [task["state"] for task in status["tasks"]] == ["RUNNING"] for status in told)
+        statuses = [self._ask(f"/{name}/status", None) for name in names]
+        return all(status and [task["state"] for task in status["tasks"]] == ["RUNNING"] for status in statuses)
 
     def _ask(self, path: str, content: object) -> dict | None:
         """Return the worker's response, or None if the request fails."""

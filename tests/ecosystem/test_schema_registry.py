@@ -58,8 +58,8 @@ def karapace(programs: Programs, cluster: LocalCluster) -> tuple[Program, str]:
 def answer(address: str, path: str) -> Any:
     """Return the registry's response, or None while it starts."""
     try:
-        with urlopen(f"{address}/{path}", timeout=WAIT_S) as told:
-            return json.load(told)
+        with urlopen(f"{address}/{path}", timeout=WAIT_S) as response:
+            return json.load(response)
     except (URLError, ConnectionError) as error:
         print(error)
         return None

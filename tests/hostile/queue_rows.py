@@ -35,8 +35,8 @@ def _row(name: str, what: str, message: Any, field: str, reason: str = "INVALID_
 
 def _receives(topic: str) -> Iterator[Parts]:
     def receive(what: str, field: str, reason: str = "INVALID_ARGUMENT", **values: Any) -> Parts:
-        told: dict[str, Any] = {"topic": topic, "group": "g", "partition": 0}
-        request = queue_pb2.ReceiveRequest(**(told | values))
+        defaults: dict[str, Any] = {"topic": topic, "group": "g", "partition": 0}
+        request = queue_pb2.ReceiveRequest(**(defaults | values))
         return _row("Receive", what, request, field, reason)
 
     yield receive("no topic", "topic", topic="")
@@ -99,8 +99,8 @@ def _settle_rows(topic: str) -> Iterator[Parts]:
 
 def _ack_and_publish_rows(topic: str) -> Iterator[Parts]:
     def hand(what: str, field: str, reason: str = "INVALID_ARGUMENT", **values: Any) -> Parts:
-        told: dict[str, Any] = {"topic": topic, "group": "g", "tokens": [TOKEN], "records": [types_pb2.Record()]}
-        return _row("AckAndPublish", what, queue_pb2.AckAndPublishRequest(**(told | values)), field, reason)
+        defaults: dict[str, Any] = {"topic": topic, "group": "g", "tokens": [TOKEN], "records": [types_pb2.Record()]}
+        return _row("AckAndPublish", what, queue_pb2.AckAndPublishRequest(**(defaults | values)), field, reason)
 
     yield hand("no topic", "topic", topic="")
     yield hand("no group", "group", group="")
@@ -122,8 +122,8 @@ def _ack_and_publish_rows(topic: str) -> Iterator[Parts]:
     yield hand("no time", "timeout", timeout=Duration())
 
     def find(what: str, field: str, reason: str = "INVALID_ARGUMENT", **values: Any) -> Parts:
-        told: dict[str, Any] = {"topic": topic, "group": "g", "keys": [b"k"]}
-        return _row("FindProcessedKeys", what, queue_pb2.FindProcessedKeysRequest(**(told | values)), field, reason)
+        defaults: dict[str, Any] = {"topic": topic, "group": "g", "keys": [b"k"]}
+        return _row("FindProcessedKeys", what, queue_pb2.FindProcessedKeysRequest(**(defaults | values)), field, reason)
 
     yield find("no topic", "topic", topic="")
     yield find("no group", "group", group="")
@@ -138,8 +138,8 @@ def _ack_and_publish_rows(topic: str) -> Iterator[Parts]:
 
 def _groups(topic: str) -> Iterator[Parts]:
     def settings(what: str, field: str, reason: str = "INVALID_ARGUMENT", **values: Any) -> Parts:
-        told: Any = queue_pb2.QueueGroupSettings
-        request = queue_pb2.SetGroupRequest(topic=topic, group="g", settings=told(**values))
+        settings_type: Any = queue_pb2.QueueGroupSettings
+        request = queue_pb2.SetGroupRequest(topic=topic, group="g", settings=settings_type(**values))
         return _row("SetGroup", what, request, f"settings.{field}", reason)
 
     for name in ("SetGroup", "DeleteGroup", "DescribeGroup"):
@@ -241,8 +241,8 @@ def _admin_rows(topic: str) -> Iterator[Parts]:
 
 def _work_stream_rows(topic: str) -> Iterator[Parts]:
     def subscribe(what: str, field: str, reason: str = "INVALID_ARGUMENT", **values: Any) -> Parts:
-        told: dict[str, Any] = {"topic": topic, "group": "g"}
-        request = queue_pb2.WorkRequest(subscription=queue_pb2.ReceiveRequest(**(told | values)))
+        defaults: dict[str, Any] = {"topic": topic, "group": "g"}
+        request = queue_pb2.WorkRequest(subscription=queue_pb2.ReceiveRequest(**(defaults | values)))
         return _row("Work", what, request, f"subscription.{field}", reason)
 
     yield _row("Work", "nothing", queue_pb2.WorkRequest(), "subscription")

@@ -183,10 +183,10 @@ def random_frames(rng: Random) -> bytes:
     names = ["", "a", "b@", "amq.topic", "amq.rabbitmq.reply-to"]
     numbers = [0, 1, 2, 65_535]
     arguments = [{}, {"x-max-length": 1}, {"x-message-ttl": 0, "x-dead-letter-exchange": ""}, {"x-match": 3}]
-    said = [name for name in methods.METHODS if not name.startswith("connection") and not name.endswith("_ok")]
+    method_names = [name for name in methods.METHODS if not name.startswith("connection") and not name.endswith("_ok")]
     data = bytearray()
     for _ in range(30):
-        name = rng.choice([*said, *["basic.publish", "queue.declare", "basic.consume"] * 5])
+        name = rng.choice([*method_names, *["basic.publish", "queue.declare", "basic.consume"] * 5])
         choices = {"s": names, "r": names, "F": arguments, "b": [False, False, True]}
         values = {field: rng.choice(choices.get(kind, numbers)) for field, kind in methods.METHODS[name].fields}
         data += method(name, **values | {"durable": False, "immediate": False, "type": "topic", "size": 0, "_": 0})

@@ -50,9 +50,9 @@ def _fault(node: Node, row: Row, state: object) -> str | None:
     node.canary()
     if error is None:
         return "it was accepted"
-    told = (error.reason, error.field)
-    if told != (row.reason, row.field):
-        return f"{told} instead of {(row.reason, row.field)}: {error.message}"
+    actual = (error.reason, error.field)
+    if actual != (row.reason, row.field):
+        return f"{actual} instead of {(row.reason, row.field)}: {error.message}"
     if error.outcome is not Outcome.NOT_APPLIED:
         return f"the outcome is {error.outcome}"
     return None if error.message else "it does not say what was expected"

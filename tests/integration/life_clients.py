@@ -96,9 +96,9 @@ def use_amqp(settings: Settings, host: str, number: str) -> None:
         if number:
             channel.basic_publish("", "shop-amqp", number.encode(), mandatory=True)
             report("amqp sent", number)
-        while (got := channel.basic_get("shop-amqp"))[0] is not None:
-            report("amqp received", got[2].decode())
-            channel.basic_ack(got[0].delivery_tag)
+        while (delivery := channel.basic_get("shop-amqp"))[0] is not None:
+            report("amqp received", delivery[2].decode())
+            channel.basic_ack(delivery[0].delivery_tag)
 
 
 def use_sqs(settings: Settings, host: str, number: str) -> None:

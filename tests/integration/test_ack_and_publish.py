@@ -132,8 +132,8 @@ async def test_ack_and_publish_rejects_an_expired_lease_and_deduplicates_retries
             await held[0].ack_and_publish([raftmq.NewRecord(b"something else")], processed_key=b"work")
         assert refused.value.field == "records"
         done_before, other = held[1:]
-        told = await quick.ack_and_publish([done_before, other], result, processed_keys=[b"work", b"more"])
-        assert (told.receipt, told.already_processed) == (None, (0,))
+        ack_result = await quick.ack_and_publish([done_before, other], result, processed_keys=[b"work", b"more"])
+        assert (ack_result.receipt, ack_result.already_processed) == (None, (0,))
         assert (await quick.ack_and_publish([other], result, processed_keys=[b"more"])).receipt is not None
 
     async def settled() -> bool:  # the partition may be about to take back what the workers were to get
@@ -157,8 +157,8 @@ async def test_blocking_client_ack_and_publish_appends_the_results_to_the_topic(
             assert first is not None
             assert second is not None
             assert first.ack_and_publish([raftmq.NewRecord(b"one")]).base_offset == 2
-            told = worker.ack_and_publish([second], [raftmq.NewRecord(b"two")])
-            assert told.receipt is not None
+            ack_result = worker.ack_and_publish([second], [raftmq.NewRecord(b"two")])
+            assert ack_result.receipt is not None
 
     await asyncio.to_thread(work)
     assert [record.value for record in await log(client)] == [b"0", b"1", b"one", b"two"]

@@ -41,9 +41,13 @@ async def test_amqp_and_grpc_clients_exchange_messages_through_one_queue(cluster
             assert (message.value, headers["shop"], headers["raftmq-correlation-id"]) == (b"from amqp", b"eu", b"7")
         async with client.producer(topic.name) as producer:
             await producer.send(b"from grpc", key=b"k", headers=[("content-type", b"a/b"), ("shop", b"us")])
-        got = await until(lambda: rabbit.get("jobs eu"))
-        assert (got.body, got.properties.content_type, got.method.routing_key) == (b"from grpc", "a/b", "jobs eu")
-        assert got.properties.headers == {"shop": "us", "raftmq-key": "k"}
+        delivery = await until(lambda: rabbit.get("jobs eu"))
+        assert (delivery.body, delivery.properties.content_type, delivery.method.routing_key) == (
+            b"from grpc",
+            "a/b",
+            "jobs eu",
+        )
+        assert delivery.properties.headers == {"shop": "us", "raftmq-key": "k"}
 
 
 async def test_amqp_clients_can_use_topics_and_exchanges_created_over_grpc(cluster: LocalCluster) -> None:
@@ -296,8 +300,8 @@ async def test_stopping_a_node_requeues_the_unacked_messages_of_its_consumers(cl
         stopping = asyncio.ensure_future(cluster.stop(NodeId(2)))
         assert (await rejection(leaving.delivery())).code == 320
         await stopping
-        got = await staying.get("work")
-        assert (got.body, got.method.redelivered) == (b"begun", True)
+        delivery = await staying.get("work")
+        assert (delivery.body, delivery.method.redelivered) == (b"begun", True)
 
 
 @pytest.mark.slow

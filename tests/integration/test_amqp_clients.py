@@ -28,10 +28,10 @@ async def check_survives_node_kill(
     cluster: LocalCluster, command: Sequence[str], directory: Path, **variables: str
 ) -> None:
     arguments = ",".join(addresses(cluster)), "work", kill_first(cluster)
-    said = await told([*command, *arguments], directory, **variables)
+    report = await told([*command, *arguments], directory, **variables)
     assert cluster.running == cluster.nodes[1:]
-    assert (said["done"], said["requeued"]) == (COUNT, COUNT // 10)
-    assert said["moved"] if "moved" in said else said["connections"] > CONNECTIONS_UNDISTURBED
+    assert (report["done"], report["requeued"]) == (COUNT, COUNT // 10)
+    assert report["moved"] if "moved" in report else report["connections"] > CONNECTIONS_UNDISTURBED
 
 
 async def test_pika_client_survives_a_node_kill(cluster: LocalCluster, tmp_path: Path) -> None:

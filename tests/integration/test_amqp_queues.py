@@ -65,8 +65,8 @@ async def test_messages_are_delivered_in_order_with_requeued_ones_first(place: Q
     client.send(Basic.Ack(first[2].tag, multiple=True))
     await client.call(Channel.Close(200, "", 0, 0))
     await client.open_channel()
-    got = await client.get(queue)
-    assert (got.body, got.method.redelivered, got.method.message_count) == (b"1", True, 3)
+    delivery = await client.get(queue)
+    assert (delivery.body, delivery.method.redelivered, delivery.method.message_count) == (b"1", True, 3)
     assert await client.drain(queue) == [b"3", b"4", b"5"]
 
 
@@ -88,8 +88,8 @@ async def test_messages_buffered_for_an_amqp_consumer_but_never_sent_are_not_mar
             return await other.count(queue) == 2_800
 
         await until(has_all)
-        got = await other.get(queue)
-        assert (got.body, got.method.redelivered) == (b"1200", False)
+        delivery = await other.get(queue)
+        assert (delivery.body, delivery.method.redelivered) == (b"1200", False)
 
 
 async def test_amqp_message_properties_and_a_large_body_are_delivered_byte_for_byte(place: QueueLocation) -> None:
@@ -99,8 +99,8 @@ async def test_amqp_message_properties_and_a_large_body_are_delivered_byte_for_b
     properties = {"headers": {"n": 7, "deep": {"list": [1.5, None]}}, "content_type": "a/b", "message_id": "m"}
     await client.publish(queue, content, b"", **properties)
     for expected in (content, b""):
-        got = await client.get(queue)
-        assert (got.written, got.body) == (Basic.Properties(**properties).marshal(), expected)
+        delivery = await client.get(queue)
+        assert (delivery.written, delivery.body) == (Basic.Properties(**properties).marshal(), expected)
 
 
 async def test_unacked_messages_of_a_lost_connection_go_to_another_consumer(place: QueueLocation) -> None:

@@ -48,18 +48,18 @@ def python(tmp_path_factory: pytest.TempPathFactory) -> list[str]:
 
 async def test_upstream_suite_of_py_amqp_passes(cluster: LocalCluster, python: list[str], tmp_path: Path) -> None:
     command = [*python, "-E", "rabbitmq", "t/integration/test_rmq.py", "-k", "not tls"]
-    said = await run(
+    output = await run(
         command, checkout("py-amqp", tmp_path), RABBITMQ_HOST="127.0.0.1", RABBITMQ_5672_TCP=port_of(cluster)
     )
-    assert passed(said) >= 10
+    assert passed(output) >= 10
 
 
 async def test_upstream_suite_of_kombu_passes(cluster: LocalCluster, python: list[str], tmp_path: Path) -> None:
     command = [*python, "-E", "py-amqp", "t/integration/test_py_amqp.py"]
-    said = await run(
+    output = await run(
         command, checkout("kombu", tmp_path), RABBITMQ_HOST="127.0.0.1", RABBITMQ_5672_TCP=port_of(cluster)
     )
-    assert passed(said) >= 40
+    assert passed(output) >= 40
 
 
 async def test_upstream_suite_of_pika_passes(cluster: LocalCluster, python: list[str], tmp_path: Path) -> None:
@@ -67,17 +67,17 @@ async def test_upstream_suite_of_pika_passes(cluster: LocalCluster, python: list
     for file in (place / "tests/base/async_test_base.py", *place.glob("tests/acceptance/*.py")):
         file.write_text(file.read_text().replace("5672", port_of(cluster)))
     names = ("blocking_adapter_test", "thread_safe_connection_test", "async_adapter_tests")
-    said = await run([*python, *(f"tests/acceptance/{name}.py" for name in names), "-k", "not tls"], place)
-    assert passed(said) >= 300
+    output = await run([*python, *(f"tests/acceptance/{name}.py" for name in names), "-k", "not tls"], place)
+    assert passed(output) >= 300
 
 
 async def test_upstream_suite_of_amqplib_passes(cluster: LocalCluster, tmp_path: Path) -> None:
     place = checkout("amqplib", tmp_path)
     fetch_or_skip([tool("npm"), "install", "--omit=dev", "--ignore-scripts", "--no-audit", "--no-fund"], place)
     command = [tool("node"), "--test", "--test-timeout=120000", "test/channel_api.test.js"]
-    said = await run(command, place, URL=f"amqp://127.0.0.1:{port_of(cluster)}")
-    print(said[-200:])
-    assert "# fail 0" in said
+    output = await run(command, place, URL=f"amqp://127.0.0.1:{port_of(cluster)}")
+    print(output[-200:])
+    assert "# fail 0" in output
 
 
 async def test_upstream_suite_of_amqp091_go_passes(cluster: LocalCluster, tmp_path: Path) -> None:
@@ -95,9 +95,11 @@ async def test_upstream_suite_of_amqp091_go_passes(cluster: LocalCluster, tmp_pa
         "-run",
         "Integration",
     ]
-    said = await run(command, place, GOTOOLCHAIN="local", AMQP_URL=f"amqp://guest:guest@127.0.0.1:{port_of(cluster)}/")
-    print(said.count("--- PASS"), "passed")
-    assert said.count("--- PASS") >= 40
+    output = await run(
+        command, place, GOTOOLCHAIN="local", AMQP_URL=f"amqp://guest:guest@127.0.0.1:{port_of(cluster)}/"
+    )
+    print(output.count("--- PASS"), "passed")
+    assert output.count("--- PASS") >= 40
 
 
 async def test_upstream_suite_of_the_rabbitmq_java_client_passes(cluster: LocalCluster, tmp_path: Path) -> None:
@@ -112,9 +114,9 @@ async def test_upstream_suite_of_the_rabbitmq_java_client_passes(cluster: LocalC
     )
     tests = sources / "com/rabbitmq/client/test"
     for file in (tests / "TestUtils.java", *tests.glob("functional/*.java")):
-        told = f'{{ setHost("127.0.0.1"); setPort({port_of(cluster)}); }}'
-        text = file.read_text().replace("extends ConnectionFactory {", f"extends ConnectionFactory {{ {told}")
-        file.write_text(text.replace("= new ConnectionFactory();", f"= new ConnectionFactory() {{ {told} }};"))
+        initializer = f'{{ setHost("127.0.0.1"); setPort({port_of(cluster)}); }}'
+        text = file.read_text().replace("extends ConnectionFactory {", f"extends ConnectionFactory {{ {initializer}")
+        file.write_text(text.replace("= new ConnectionFactory();", f"= new ConnectionFactory() {{ {initializer} }};"))
     files = [file for file in sorted(tests.glob("functional/*.java")) if file.stem not in JAVA_CLASSES_LEFT_OUT]
     run_build(
         [tool("javac"), "-nowarn", "-cp", "libs/*", "-sourcepath", str(sources), "-d", "classes", *map(str, files)],
@@ -126,6 +128,6 @@ async def test_upstream_suite_of_the_rabbitmq_java_client_passes(cluster: LocalC
         *(f"--exclude-methodname=.*{name}.*" for name in ("[rR]estart", *JAVA_DIFFERS)),
         *(f"--select-class=com.rabbitmq.client.test.functional.{file.stem}" for file in files),
     ]  # fmt: skip
-    said = await run(command, place)
-    print(said[-600:])
-    assert int(re.findall(r"(\d+) tests successful", said)[-1]) >= 280
+    output = await run(command, place)
+    print(output[-600:])
+    assert int(re.findall(r"(\d+) tests successful", output)[-1]) >= 280

@@ -246,11 +246,11 @@ def test_kafka_clients_authenticate_with_sasl_and_are_limited_by_acls(home: Home
         "sasl.username": "billing",
         "sasl.password": PASSWORD,
     }
-    told: list[Any] = []
+    delivery_errors: list[Any] = []
     producer = Producer(settings | {"message.timeout.ms": 60_000})
-    producer.produce(topic, b"allowed", on_delivery=lambda error, _: told.append(error))
+    producer.produce(topic, b"allowed", on_delivery=lambda error, _: delivery_errors.append(error))
     producer.flush(60)
-    assert told == [None]
+    assert delivery_errors == [None]
     admin = AdminClient(settings)
     with pytest.raises(KafkaException, match="billing may not create topic 'forbidden'"):
         admin.create_topics([NewTopic("forbidden", 1, 3)])["forbidden"].result(60)
@@ -373,8 +373,8 @@ async def test_sqs_and_sns_clients_authenticate_with_access_keys_and_are_limited
         address = user.sns.generate_presigned_url("publish", {"TopicArn": ours, "Message": "pre signed"}, 60, "GET")
         async with aiohttp.request(
             "GET", URL(address, encoded=True), ssl=ssl.create_default_context(cafile=roots)
-        ) as got:
-            assert got.status == 200, await got.text()
+        ) as http_response:
+            assert http_response.status == 200, await http_response.text()
         assert await user.bodies("ours-work") == ["signed", "pre signed"]
         assert (await user.list_topics())["Topics"] == [{"TopicArn": ours}]
         for call, code in [

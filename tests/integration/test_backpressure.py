@@ -115,9 +115,9 @@ async def _check_byte_limit(client: raftmq.Client) -> None:
     await _send(client, "a", 30, name)
     with pytest.raises(QueueFull) as refused:
         await _send(client, "b", 30, name)
-    told = refused.value.metadata
-    assert (told["measure"], told["limit"]) == ("bytes", "5000")
-    assert int(told["depth"]) > 6_000
+    metadata = refused.value.metadata
+    assert (metadata["measure"], metadata["limit"]) == ("bytes", "5000")
+    assert int(metadata["depth"]) > 6_000
     assert (await _send(client, "c", 1, name)).base_offset == 30, "a small one has room"
     with pytest.raises(MessageTooLarge):
         await _send(client, "d", 60, name)

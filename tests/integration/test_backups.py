@@ -107,9 +107,9 @@ async def test_backup_taken_under_load_restores_into_a_new_cluster(cluster: Loca
         with suppress(InterruptedError):
             async with client.transaction("half") as transaction:
                 await (await transaction.send("ledger", b"half"))
-                code, told = await command("backup", backup, "--bootstrap", cluster.bootstrap)
+                code, report = await command("backup", backup, "--bootstrap", cluster.bootstrap)
                 raise InterruptedError
-        assert (code, "live" in told["topics"]) == (0, True)
+        assert (code, "live" in report["topics"]) == (0, True)
         is_over = True
         await producing
     assert (await command("verify", backup))[0] == 0
@@ -117,19 +117,19 @@ async def test_backup_taken_under_load_restores_into_a_new_cluster(cluster: Loca
     new = configuration(tmp_path)
     file = tmp_path / "cluster.yml"
     file.write_text(config.dump(new))
-    code, told = await command("restore", backup, "--config", str(file), "--node", "1")
+    code, report = await command("restore", backup, "--config", str(file), "--node", "1")
     assert code == 0
     for node in ("2", "3"):
-        same = ("--node", node, "--restore-id", told["restore_id"])
+        same = ("--node", node, "--restore-id", report["restore_id"])
         code, other = await command("restore", backup, "--config", str(file), *same)
-        assert (code, other["cluster_id"]) == (0, told["cluster_id"])
+        assert (code, other["cluster_id"]) == (0, report["cluster_id"])
     assert (await command("verify", str(tmp_path / "n1")))[0] == 0
     restored = LocalCluster(new)
     try:
         await restored.start_all()
         await restored.wait_ready()
         async with raftmq.connect(restored.bootstrap) as client:
-            assert client.cluster_id == told["cluster_id"]
+            assert client.cluster_id == report["cluster_id"]
             await check_restored_state(client, before)
     finally:
         await end(restored)

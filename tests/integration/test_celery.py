@@ -31,10 +31,10 @@ async def test_celery_returns_results_of_tasks_retries_and_groups(cluster: Local
 async def test_celery_delays_a_countdown_task_revokes_a_task_and_emits_events(
     cluster: LocalCluster, tmp_path: Path
 ) -> None:
-    said = await run_scenario(cluster, tmp_path, "control")
-    assert said["waited_s"] >= 2
-    assert said["revoked"] == "REVOKED"
-    assert {"worker-online", "task-received", "task-revoked"} <= set(said["events"])
+    report = await run_scenario(cluster, tmp_path, "control")
+    assert report["waited_s"] >= 2
+    assert report["revoked"] == "REVOKED"
+    assert {"worker-online", "task-received", "task-revoked"} <= set(report["events"])
 
 
 @pytest.mark.slow
@@ -49,17 +49,17 @@ async def test_celery_tasks_of_a_killed_worker_go_to_another_worker(cluster: Loc
 
 @pytest.mark.slow
 async def test_celery_runs_all_tasks_when_its_node_is_killed(cluster: LocalCluster, tmp_path: Path) -> None:
-    said = await run_scenario(cluster, tmp_path, "killed_node", kill_first(cluster))
+    report = await run_scenario(cluster, tmp_path, "killed_node", kill_first(cluster))
     assert cluster.running == cluster.nodes[1:]
-    assert said["done"] == 300
+    assert report["done"] == 300
 
 
 @pytest.mark.slow
 async def test_celery_countdown_with_quorum_queues_waits_in_the_broker(cluster: LocalCluster, tmp_path: Path) -> None:
-    said = await run_scenario(
+    report = await run_scenario(
         cluster, tmp_path, "delay_queues", task_default_queue_type="quorum", task_default_exchange_type="topic"
     )
-    assert said["held"] == []
-    assert said["waited_s"] >= 5
+    assert report["held"] == []
+    assert report["waited_s"] >= 5
     async with raftmq.connect(cluster.bootstrap) as client:
         assert sum("celery_delayed_" in topic.name for topic in await client.admin.list_topics()) == 28

@@ -121,14 +121,14 @@ async def check_more_members_than_partitions(client: Client) -> None:
 async def check_paused_partition_delivers_nothing(client: Client) -> None:
     """The `on_assigned` callback pauses the partition before its first record."""
     await create_filled_topic(client, "halves", 2, records=1)
-    told: list[tuple[str, list[Partition]]] = []
+    notifications: list[tuple[str, list[Partition]]] = []
 
     def came(partitions: Sequence[Partition]) -> None:
-        told.append(("came", list(partitions)))
+        notifications.append(("came", list(partitions)))
         consumer.pause(("halves", 0))
 
     consumer = client.consumer(
-        "halves", group="halves", on_assigned=came, on_revoked=lambda gone: told.append(("went", list(gone)))
+        "halves", group="halves", on_assigned=came, on_revoked=lambda gone: notifications.append(("went", list(gone)))
     )
     async with consumer:
         async with client.producer("halves") as producer:
@@ -137,7 +137,7 @@ async def check_paused_partition_delivers_nothing(client: Client) -> None:
         consumer.resume()
         assert (await anext(consumer)).value == b"0"
     both = [("halves", 0), ("halves", 1)]
-    assert told == [("came", both), ("went", both)]
+    assert notifications == [("came", both), ("went", both)]
 
 
 async def check_commit_modes(client: Client) -> None:
@@ -232,9 +232,14 @@ async def check_membership_with_generated_stubs(client: Client, cluster: LocalCl
         commit = groups_pb2.CommitOffsetsRequest(**me, member_epoch=joined.member_epoch, offsets=[position])
         assert not (await call_with_retries(second.CommitOffsets, commit)).refused
         describe = groups_pb2.DescribeConsumerGroupRequest(group="stubs")
-        (told,) = (await call_with_retries(third.DescribeConsumerGroup, describe)).partitions
-        assert (told.committed_offset, told.metadata, told.lag, told.member_id) == (2, "by hand", 3, "me")
-        assert told.lag_time.ToMilliseconds() > 0
+        (described,) = (await call_with_retries(third.DescribeConsumerGroup, describe)).partitions
+        assert (described.committed_offset, described.metadata, described.lag, described.member_id) == (
+            2,
+            "by hand",
+            3,
+            "me",
+        )
+        assert described.lag_time.ToMilliseconds() > 0
         await call_with_retries(
             first.Heartbeat, groups_pb2.HeartbeatRequest(**me, member_epoch=joined.member_epoch, leave=True)
         )

@@ -68,8 +68,8 @@ def test_deployment_guide_sets_up_three_hosts_that_serve_all_protocols(tmp_path:
         nodes = [_serve(host, number, tmp_path) for number, host in enumerate(found, start=1)]
         status = _command("/opt/raftmq/bin/raftmq cluster status")
         deadline = time.monotonic() + 60
-        while "healthy" not in (said := first.run(f"{status} || true")):
-            assert time.monotonic() < deadline, said
+        while "healthy" not in (output := first.run(f"{status} || true")):
+            assert time.monotonic() < deadline, output
             time.sleep(0.5)
         raftmq = "/opt/raftmq/bin/raftmq"
         config = "--config /etc/raftmq/cluster.yml"

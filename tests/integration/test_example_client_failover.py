@@ -63,8 +63,8 @@ async def test_example_client_fails_over_when_its_first_node_is_killed(program: 
         sending.cancel()
         await cluster.kill(cluster.nodes[0])
         out, errors = await ending
-    told = out.decode().replace("\x1b[0m", "").splitlines()  # Maven resets colours regardless of its options
-    assert (process.returncode, told) == (0, EXPECTED), errors.decode()
+    lines = out.decode().replace("\x1b[0m", "").splitlines()  # Maven resets colours regardless of its options
+    assert (process.returncode, lines) == (0, EXPECTED), errors.decode()
     assert "trying again after" in errors.decode()
 
 

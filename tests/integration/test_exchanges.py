@@ -40,11 +40,11 @@ async def test_notifications_example_routes_without_duplicates_and_request_reply
 async def _publish(cluster: LocalCluster, node: NodeId, **values: Any) -> exchanges_pb2.PublishResponse:
     """Publish through `node` with a generated stub. The header makes the record identical to the Python client's."""
     address = str(cluster.config.node(node).client_address)
-    told = types_pb2.Header(name=ROUTING_KEY, value=b"k")
+    header = types_pb2.Header(name=ROUTING_KEY, value=b"k")
     async with aio.insecure_channel(address) as channel:
         stub = exchanges_pb2_grpc.ExchangesStub(channel)
         request = exchanges_pb2.PublishRequest(
-            exchange="events", routing_key="k", records=[types_pb2.Record(value=b"v", headers=[told])], **values
+            exchange="events", routing_key="k", records=[types_pb2.Record(value=b"v", headers=[header])], **values
         )
         request.timeout.FromSeconds(2)
         return await stub.Publish(request, timeout=60)

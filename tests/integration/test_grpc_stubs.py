@@ -91,8 +91,8 @@ async def test_idempotent_produce_retried_through_another_node_gets_the_original
     assert [answer.receipt.duplicate for answer in answers] == [False, True, True]
     gap = make_batch([record(b"z")], producer_id=producer.producer_id, first_sequence=9)
     request = broker_pb2.ProduceRequest(topic=TOPIC, partition=2, batch=gap)
-    told = await rejection(brokers[NodeId(1)].Produce(request))
-    assert told == ("FAILED_PRECONDITION", "OUT_OF_ORDER_SEQUENCE", "NOT_APPLIED")
+    error = await rejection(brokers[NodeId(1)].Produce(request))
+    assert error == ("FAILED_PRECONDITION", "OUT_OF_ORDER_SEQUENCE", "NOT_APPLIED")
 
 
 async def test_list_offsets_is_linearizable_through_any_node(
@@ -117,13 +117,13 @@ async def test_invalid_produce_and_fetch_get_specific_errors_and_the_next_call_s
     corrupt = make_batch([record(b"x")])
     corrupt.header.crc32c ^= 1
     request = broker_pb2.ProduceRequest(topic=TOPIC, partition=0, batch=corrupt)
-    told = await rejection(broker.Produce(request))
-    assert told == ("INVALID_ARGUMENT", "CORRUPT_BATCH", "NOT_APPLIED")
+    error = await rejection(broker.Produce(request))
+    assert error == ("INVALID_ARGUMENT", "CORRUPT_BATCH", "NOT_APPLIED")
     leader = (await broker.GetMetadata(broker_pb2.GetMetadataRequest(topics=[TOPIC]))).topics[0].partitions[0]
     follower = brokers[NodeId(next(n for n in (1, 2, 3) if n != leader.leader_node_id))]
     stubborn = broker_pb2.ProduceRequest(topic=TOPIC, partition=0, records=[record(b"x")], no_forward=True)
-    told = await rejection(follower.Produce(stubborn))
-    assert told == ("FAILED_PRECONDITION", "NOT_LEADER", "NOT_APPLIED")
+    error = await rejection(follower.Produce(stubborn))
+    assert error == ("FAILED_PRECONDITION", "NOT_LEADER", "NOT_APPLIED")
     fine = await broker.Produce(broker_pb2.ProduceRequest(topic=TOPIC, partition=0, records=[record(b"x")]))
     assert fine.receipt.base_offset == 0
 

@@ -39,8 +39,8 @@ async def test_kafka_console_tools_run_without_failures(cluster: LocalCluster, t
     place = copy_client("kafka-tools", tmp_path)
     fetch_or_skip([*maven, "compile", "exec:java", "-Dexec.skip"], place)
     arguments = f"-Dexec.args={addresses(cluster)[0]} tools"
-    said = await run([*maven, "--offline", "exec:java", arguments], place)
-    assert '"failed": 0' in said
+    output = await run([*maven, "--offline", "exec:java", arguments], place)
+    assert '"failed": 0' in output
 
 
 async def test_upstream_suite_of_franz_go_passes(cluster: LocalCluster, tmp_path: Path) -> None:
@@ -49,7 +49,7 @@ async def test_upstream_suite_of_franz_go_passes(cluster: LocalCluster, tmp_path
     go = tool("go")
     place = copy_client("franz-go", tmp_path)
     fetch_or_skip([go, "mod", "download"], place, GOTOOLCHAIN="local")
-    said = await run(
+    output = await run(
         [
             go, "test", "github.com/twmb/franz-go/pkg/kgo", "-v", "-count=1", "-timeout", "15m", "-parallel", "1",
             "-run", "^(TestGroupETL|TestGroupSimple|TestShareGroup(ETL|AckOnClose|OffsetsAdmin)|TestTxnEtl)$",
@@ -62,9 +62,9 @@ async def test_upstream_suite_of_franz_go_passes(cluster: LocalCluster, tmp_path
         KGO_TEST_MAX_TOPIC_PARTS="3",
         KGO_LOG_LEVEL="none",
     )  # fmt: skip
-    assert "--- PASS: TestGroupETL" in said
-    assert "--- PASS: TestTxnEtl" in said
-    assert "--- PASS: TestShareGroupETL" in said
+    assert "--- PASS: TestGroupETL" in output
+    assert "--- PASS: TestTxnEtl" in output
+    assert "--- PASS: TestShareGroupETL" in output
 
 
 async def test_upstream_suite_of_kafka_python_passes(cluster: LocalCluster, tmp_path: Path) -> None:
@@ -73,7 +73,7 @@ async def test_upstream_suite_of_kafka_python_passes(cluster: LocalCluster, tmp_
         pytest.skip(f"{CHECKOUT} names no checkout of kafka-python's repository")
     modules = [f"test/integration/test_{part}_integration.py" for part in ("consumer", "producer", "admin")]
     left_out = " or ".join((*NOT_OFFERED, *NOT_MEANT))
-    said = await run(
+    output = await run(
         [sys.executable, "-m", "pytest", "--timeout=120", *modules, "-k", f"not ({left_out})"],
         Path(checkout),
         KAFKA_URI=f"kafka://{addresses(cluster)[0]}",
@@ -81,4 +81,4 @@ async def test_upstream_suite_of_kafka_python_passes(cluster: LocalCluster, tmp_
         KAFKA_ROOT=str(tmp_path),
         PYTHONPATH=checkout,
     )
-    assert " passed" in said
+    assert " passed" in output

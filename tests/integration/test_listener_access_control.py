@@ -284,7 +284,7 @@ async def test_unauthenticated_and_unauthorized_clients_get_no_data_from_any_lis
         endpoints = {
             name: WALKS[name](Endpoint(port, tmp_path, user, keys.get(user)), size) for name, port in ports.items()
         }
-        return {(name, said[0]): said for name, endpoint in endpoints.items() async for said in endpoint}
+        return {(name, reply[0]): reply for name, endpoint in endpoints.items() async for reply in endpoint}
 
     try:
         await cluster.start_all()
@@ -299,9 +299,9 @@ async def test_unauthenticated_and_unauthorized_clients_get_no_data_from_any_lis
                 keys[user] = await admin.users.add_key(user)
             for user in nobodies:
                 for size in (0, LONG):
-                    for where, (asked, outcome, said) in (await walk(user, size)).items():
-                        assert user == NOBODY or outcome != "OK" or asked in FOR_ALL, (where, said)
-                        assert outcome != "OK" or HIDDEN not in said, where
+                    for where, (asked, outcome, text) in (await walk(user, size)).items():
+                        assert user == NOBODY or outcome != "OK" or asked in FOR_ALL, (where, text)
+                        assert outcome != "OK" or HIDDEN not in text, where
                     assert [topic.name for topic in await admin.admin.list_topics()] == [HIDDEN]
         refused = {where for where, (_, outcome, _) in (await walk(ADMIN)).items() if outcome in REFUSED}
         # Only the browser that began a single sign-on can finish it.

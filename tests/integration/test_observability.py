@@ -73,11 +73,11 @@ async def check_group_lag_metrics(cluster: LocalCluster) -> None:
     """Lag is reported in records and seconds, as in ``describe``. Only a group's coordinator reports it."""
     committed = {f"team-{number}": number % 6 for number in range(24)}
     lags = {name: 5 - offset for name, offset in committed.items()}
-    told: list[Samples] = []
+    scrapes: list[Samples] = []
 
     async def every_node_tells() -> bool:
-        told[:] = [await scrape(cluster, node) for node in cluster.nodes]
-        records = [samples_by_group(one, "raftmq_group_lag_records") for one in told]
+        scrapes[:] = [await scrape(cluster, node) for node in cluster.nodes]
+        records = [samples_by_group(one, "raftmq_group_lag_records") for one in scrapes]
         return all(records) and sorted(chain(*(record.items() for record in records))) == sorted(lags.items())
 
     async with raftmq.connect(cluster.bootstrap) as client:
@@ -90,7 +90,7 @@ async def check_group_lag_metrics(cluster: LocalCluster) -> None:
         await until(every_node_tells)
         described = [await client.groups.describe(name) for name in committed]
     assert {one.group: one.partitions[0].lag for one in described} == lags
-    seconds = {name: lag for one in told for name, lag in samples_by_group(one, "raftmq_group_lag_seconds").items()}
+    seconds = {name: lag for one in scrapes for name, lag in samples_by_group(one, "raftmq_group_lag_seconds").items()}
     now_ms = CLOCK.wall_ms()
     for one in described:
         offset = committed[one.group]
@@ -125,8 +125,8 @@ async def test_exposed_metrics_match_the_metric_catalogue(
         await client.groups.reset("billing", TOPIC, "earliest")
 
         async def is_told_late() -> bool:
-            told = {name for node in cluster.nodes for name, _ in await scrape(cluster, node)}
-            return {"raftmq_group_lag_seconds", "raftmq_partition_compacted_bytes"} <= told
+            metric_names = {name for node in cluster.nodes for name, _ in await scrape(cluster, node)}
+            return {"raftmq_group_lag_seconds", "raftmq_partition_compacted_bytes"} <= metric_names
 
         await until(is_told_late)
         async with client.queue(TOPIC, "workers") as worker:
@@ -354,10 +354,10 @@ async def test_node_serves_and_stops_cleanly_while_its_log_output_is_blocked(
         assert {receipt.offset for receipt in receipts} == set(range(10))
         assert (await page(http_port, "/readyz"))[0] == 200
         if reader_comes_back:
-            said = b""
-            while b"event='serving clients'" not in said:
-                said += os.read(reader, 65536)
-            assert b"event='starting'" in said
+            output = b""
+            while b"event='serving clients'" not in output:
+                output += os.read(reader, 65536)
+            assert b"event='starting'" in output
         node.send_signal(signal.SIGTERM)
         assert await asyncio.to_thread(node.wait) == 0
     finally:

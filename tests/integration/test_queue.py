@@ -341,12 +341,14 @@ async def test_dead_letters_are_copied_to_a_topic(client: Client, cluster: Local
     await until(lambda: _same(numbers("moved"), (0, 0, 2)))
     async with client.consumer("letters", start="earliest", until="high_watermark") as consumer:
         letters = [record async for record in consumer]
-    told = [{name.removeprefix("raftmq-dead-letter-"): value for name, value in letter.headers} for letter in letters]
-    assert sorted((one.value, head["group"]) for one, head in zip(letters, told, strict=True)) == [
+    letter_headers = [
+        {name.removeprefix("raftmq-dead-letter-"): value for name, value in letter.headers} for letter in letters
+    ]
+    assert sorted((one.value, head["group"]) for one, head in zip(letters, letter_headers, strict=True)) == [
         (b"0", b"kept"), (b"0", b"moved"), (b"1", b"kept"), (b"1", b"moved")
     ]  # fmt: skip
     assert all(letter.key == letter.value for letter in letters)
-    assert {(head["topic"], head["reason"], head["error"], head["failures"]) for head in told} == {
+    assert {(head["topic"], head["reason"], head["error"], head["failures"]) for head in letter_headers} == {
         (TOPIC.encode(), b"TOO_MANY_FAILURES", b"no such customer", b"1")
     }
     peeked = [await client.queues.peek(TOPIC, "kept", partition) for partition in range(3)]
@@ -467,5 +469,5 @@ async def test_long_polls_fail_with_not_found_when_their_group_or_topic_is_delet
         polls = [receive("two", partition) for partition in (0, 1, 2, None)]
         polls += [asyncio.ensure_future(broker.Fetch(fetch, timeout=80)), asyncio.ensure_future(stream.read())]
         await client.admin.delete_topic(TOPIC)
-        told = [(await rejection(poll))[1:] for poll in polls]
-        assert told == [("UNKNOWN_TOPIC", "NOT_APPLIED")] * len(polls)
+        errors = [(await rejection(poll))[1:] for poll in polls]
+        assert errors == [("UNKNOWN_TOPIC", "NOT_APPLIED")] * len(polls)

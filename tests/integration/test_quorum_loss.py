@@ -77,12 +77,12 @@ async def test_produce_to_an_isolated_leader_fails_with_an_unknown_outcome(
     async with Workload(cluster) as load:
         await load.more()
         await load.stop()
-        told = await _error_from_isolated_leader(cluster, load, links)
-        while told.outcome is Outcome.NOT_APPLIED:  # It had stepped down before it got the record.
+        error = await _error_from_isolated_leader(cluster, load, links)
+        while error.outcome is Outcome.NOT_APPLIED:  # It had stepped down before it got the record.
             links.heal()
-            told = await _error_from_isolated_leader(cluster, load, links)
-        assert told.outcome is Outcome.UNKNOWN
-        assert isinstance(told, DeadlineExceeded) or told.reason == "LEADERSHIP_LOST"
+            error = await _error_from_isolated_leader(cluster, load, links)
+        assert error.outcome is Outcome.UNKNOWN
+        assert isinstance(error, DeadlineExceeded) or error.reason == "LEADERSHIP_LOST"
         links.heal()
         await load.check_log()
 
@@ -94,9 +94,9 @@ async def _error_from_isolated_leader(cluster: LocalCluster, load: Workload, lin
         client.producer(TOPIC, delivery_timeout_ms=3_000, idempotent=False) as producer,
     ):
         links.isolate(isolated)
-        with pytest.raises(RaftmqError) as told:
+        with pytest.raises(RaftmqError) as caught:
             await producer.send(UNKNOWN, partition=0)
-    return told.value
+    return caught.value
 
 
 async def test_last_node_closes_its_ports_until_a_majority_is_back(cluster: LocalCluster) -> None:

@@ -58,9 +58,9 @@ async def check_headers_exchange(client: Client) -> None:
         ({"country": b"de"}, set()),
         ({}, set()),
     ]
-    for number, (told, topics) in enumerate(expected):
-        published = await client.publish("parcels", b"%d" % number, headers=list(told.items()))
-        assert {topic.topic for topic in published.topics} == topics, told
+    for number, (message_headers, topics) in enumerate(expected):
+        published = await client.publish("parcels", b"%d" % number, headers=list(message_headers.items()))
+        assert {topic.topic for topic in published.topics} == topics, message_headers
     for topic in ("all", "any"):
         async with client.consumer(topic, start="earliest", until="high_watermark") as consumer:
             values = [record.value async for record in consumer]
@@ -90,8 +90,8 @@ async def check_fetch_quota(operator: Client, cluster: LocalCluster) -> None:
             try:
                 await call(reader, "Fetch", fetch)
             except QuotaExceeded as error:
-                told = (error.outcome, error.metadata["quota"], error.retry_after_ms > 10_000)
-                return told == (Outcome.NOT_APPLIED, "fetch_bytes_per_s", True)
+                actual = (error.outcome, error.metadata["quota"], error.retry_after_ms > 10_000)
+                return actual == (Outcome.NOT_APPLIED, "fetch_bytes_per_s", True)
             return False
 
         await until(refused)
@@ -158,9 +158,9 @@ async def test_node_under_memory_pressure_rejects_large_requests_and_keeps_runni
             assert refused.value.retry_after_ms > 0
             assert refused.value.metadata["limit"] == str(MEMORY_BYTES)
         assert (await call(client, "Produce", produce(1))).receipt.base_offset == 0
-        told = await scrape(small, NodeId(1))
-        assert total(told, "raftmq_memory_refused_total") == 2
-        assert total(told, "raftmq_memory_calls_allowed_bytes") == 2 * MIB
+        samples = await scrape(small, NodeId(1))
+        assert total(samples, "raftmq_memory_refused_total") == 2
+        assert total(samples, "raftmq_memory_calls_allowed_bytes") == 2 * MIB
         assert not waiting.done()
 
         async with client.queue("full", "workers", prefetch=1) as worker:

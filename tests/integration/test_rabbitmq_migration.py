@@ -122,8 +122,8 @@ async def test_rabbitmq_import_creates_a_working_stream_queue_and_consistent_has
 async def test_imported_rabbitmq_policies_apply_and_amqp_clients_can_redeclare_their_queues(
     cluster: LocalCluster, command: Command
 ) -> None:
-    said = await command("rabbitmq", "import", "-", stdin=json.dumps(SHOP).encode("utf-16"))
-    assert "  queues: rückruf\n    they are temporary" in said.out
+    result = await command("rabbitmq", "import", "-", stdin=json.dumps(SHOP).encode("utf-16"))
+    assert "  queues: rückruf\n    they are temporary" in result.out
     listed = json.loads((await command("policy", "list", "--json")).out)
     assert {one["name"] for one in listed} == {one["name"] for one in SHOP["policies"]}
     before = await read_topology(cluster)
@@ -146,11 +146,13 @@ async def test_rabbitmq_import_applies_policies_to_existing_queues_and_reports_c
         await admin.admin.create_topic("dead", partitions=1, queue_groups={"workers": raftmq.QueueSettings()})
         await admin.queues.alter_group("orders", "amqp", drain_per_s=7)
         definitions = SHOP | {"policies": [*SHOP["policies"], policy("brief", "dead", {"expires": 1})]}
-        told = await imported(command, definitions, code=REFUSED)
-        assert [(one["names"], "x-max-priority" in one["why"]) for one in told["conflicts"]] == [(["sizes@home"], True)]
-        assert {"by-size -> sizes@home", "for dead"} <= {name for one in told["left_out"] for name in one["names"]}
-        assert (told["altered"]["queues"], told["made"]["bindings"], told["made"]["policies"]) == (1, 4, 0)
-        assert any("policies would also change dead, a queue of SQS" in one["why"] for one in told["changed"])
+        report = await imported(command, definitions, code=REFUSED)
+        assert [(one["names"], "x-max-priority" in one["why"]) for one in report["conflicts"]] == [
+            (["sizes@home"], True)
+        ]
+        assert {"by-size -> sizes@home", "for dead"} <= {name for one in report["left_out"] for name in one["names"]}
+        assert (report["altered"]["queues"], report["made"]["bindings"], report["made"]["policies"]) == (1, 4, 0)
+        assert any("policies would also change dead, a queue of SQS" in one["why"] for one in report["changed"])
         settings = (await admin.queues.describe_group("orders", "amqp"))[0].settings
         assert (settings.dead_letter_exchange, settings.drain_per_s) == ("graveyard", 7)
         unused = {topic.name: topic.unused_ms for topic in await admin.admin.list_topics()}

@@ -23,10 +23,10 @@ async def test_retention_deletes_old_records_and_readers_get_offset_out_of_range
         topic = await load.client.admin.describe_topic(TOPIC)
         assert (topic.retention_ms, topic.retention_bytes) == (0, 50_000)
         async with load.client.consumer(TOPIC, start=0, partitions=[0]) as consumer:
-            with pytest.raises(OffsetOutOfRange) as told:
+            with pytest.raises(OffsetOutOfRange) as caught:
                 await anext(consumer)
-        assert int(told.value.metadata["log_start_offset"]) > 0
-        assert int(told.value.metadata["high_watermark"]) >= int(told.value.metadata["log_start_offset"])
+        assert int(caught.value.metadata["log_start_offset"]) > 0
+        assert int(caught.value.metadata["high_watermark"]) >= int(caught.value.metadata["log_start_offset"])
         async with load.client.consumer(TOPIC, start=0, partitions=[0], on_trimmed="earliest") as consumer:
             first = await anext(consumer)
             assert first.offset == consumer.trimmed(0) > 0

@@ -43,8 +43,8 @@ def amazon(cluster: LocalCluster) -> Iterator[Amazon]:
 
 
 async def test_sns_fan_out_example_delivers_to_the_matching_queues(amazon: Amazon) -> None:
-    got = await asyncio.to_thread(example("sns_fan_out").main, amazon.endpoint)
-    assert got == {"billing": ["socks", "voucher"], "shipping": ["socks"]}
+    received = await asyncio.to_thread(example("sns_fan_out").main, amazon.endpoint)
+    assert received == {"billing": ["socks", "voucher"], "shipping": ["socks"]}
 
 
 async def test_sns_envelope_has_a_dummy_signature_and_an_aws_style_cert_url_when_enabled(tmp_path: Path) -> None:
@@ -157,15 +157,15 @@ async def test_concurrent_sns_changes_through_different_nodes_are_all_kept(
         await other.untag_resource(ResourceArn=topic, TagKeys=["3"])
     tags = (await amazon.list_tags_for_resource(ResourceArn=topic))["Tags"]
     assert sorted(tag["Key"] for tag in tags) == ["0", "1", "2"]
-    told = (await amazon.get_subscription_attributes(SubscriptionArn=subscription))["Attributes"]
-    assert (told["RawMessageDelivery"], told["FilterPolicy"], told["Endpoint"]) == (
+    attributes = (await amazon.get_subscription_attributes(SubscriptionArn=subscription))["Attributes"]
+    assert (attributes["RawMessageDelivery"], attributes["FilterPolicy"], attributes["Endpoint"]) == (
         "true",
         '{"a": [1]}',
         queue_arn("work"),
     )
     assert (await amazon.topic("shop"), await amazon.subscribed(topic, "work")) == (topic, subscription)
-    told = (await amazon.get_topic_attributes(TopicArn=topic))["Attributes"]
-    assert (told["DisplayName"], told["SubscriptionsConfirmed"]) == ("Shop", "2")
+    attributes = (await amazon.get_topic_attributes(TopicArn=topic))["Attributes"]
+    assert (attributes["DisplayName"], attributes["SubscriptionsConfirmed"]) == ("Shop", "2")
 
 
 async def test_unsupported_or_invalid_sns_requests_fail_with_a_specific_error(amazon: Amazon) -> None:
@@ -240,9 +240,9 @@ async def test_amqp_transient_queue_receives_messages_from_an_sns_topic(cluster:
         await rabbit.call(Exchange.Declare(exchange="shop", exchange_type="fanout", durable=False))
         await rabbit.bind(listener := (await rabbit.declare(lasts=False, exclusive=True)).queue, "shop")
         await amazon.publish(TopicArn=topic, Message="sold", MessageAttributes=ATTRIBUTES)
-        got = await rabbit.get(listener)
-    assert got is not None
-    assert (got.body, got.method.exchange, got.properties.headers["kind"]) == (b"sold", "shop", "sock")
+        delivery = await rabbit.get(listener)
+    assert delivery is not None
+    assert (delivery.body, delivery.method.exchange, delivery.properties.headers["kind"]) == (b"sold", "shop", "sock")
 
 
 async def test_sns_publish_retried_after_a_full_queue_adds_no_duplicate(cluster: LocalCluster, amazon: Amazon) -> None:

@@ -70,12 +70,15 @@ async def test_sqs_message_keeps_its_body_attributes_and_md5_across_nodes(
     }
     queue = await sqs.create("orders")
     sent = await other.ask("SendMessage", queue, MessageBody="häkeln \U0001f9e6", MessageAttributes=attributes)
-    [got] = await sqs.receive(queue)
-    assert (got["Body"], got["MessageAttributes"]) == ("häkeln \U0001f9e6", attributes)
-    assert got["MD5OfBody"] == sent["MD5OfMessageBody"] == hashlib.md5(got["Body"].encode()).hexdigest()
-    assert (got["MessageId"], got["MD5OfMessageAttributes"]) == (sent["MessageId"], sent["MD5OfMessageAttributes"])
-    await other.delete(queue, got)
-    await sqs.delete(queue, got)
+    [message] = await sqs.receive(queue)
+    assert (message["Body"], message["MessageAttributes"]) == ("häkeln \U0001f9e6", attributes)
+    assert message["MD5OfBody"] == sent["MD5OfMessageBody"] == hashlib.md5(message["Body"].encode()).hexdigest()
+    assert (message["MessageId"], message["MD5OfMessageAttributes"]) == (
+        sent["MessageId"],
+        sent["MD5OfMessageAttributes"],
+    )
+    await other.delete(queue, message)
+    await sqs.delete(queue, message)
     assert await sqs.counts(queue) == (0, 0, 0)
 
 
@@ -84,12 +87,14 @@ async def test_send_message_batch_is_one_append_and_fails_only_invalid_entries(
 ) -> None:
     queue = await sqs.create("orders", MaximumMessageSize=1_024)
     rows = [{"MessageBody": "a"}, {"MessageBody": "\0"}, {"MessageBody": "x" * 1_025}, {"MessageBody": "b"}]
-    said = await sqs.ask("SendMessageBatch", queue, Entries=entries([*rows, {"MessageBody": "c", "DelaySeconds": 900}]))
-    assert [one["Id"] for one in said["Successful"]] == ["0", "3", "4"]
-    assert [one["Code"] for one in said["Failed"]] == ["InvalidMessageContents", "InvalidParameterValue"]
+    response = await sqs.ask(
+        "SendMessageBatch", queue, Entries=entries([*rows, {"MessageBody": "c", "DelaySeconds": 900}])
+    )
+    assert [one["Id"] for one in response["Successful"]] == ["0", "3", "4"]
+    assert [one["Code"] for one in response["Failed"]] == ["InvalidMessageContents", "InvalidParameterValue"]
     assert await sqs.counts(queue) == (2, 0, 1)
-    got = await sqs.receive(queue)
-    assert (bodies(got), len({one["Attributes"]["SentTimestamp"] for one in got})) == (["a", "b"], 1)
+    received = await sqs.receive(queue)
+    assert (bodies(received), len({one["Attributes"]["SentTimestamp"] for one in received})) == (["a", "b"], 1)
     assert (await client.admin.describe_topic(queue)).partitions[0].replicas[0] == 1
 
 
@@ -112,8 +117,8 @@ async def test_change_message_visibility_applies_per_message(sqs: SqsJsonClient,
     a, b, c = await sqs.receive(queue)
     changes = [{"ReceiptHandle": a["ReceiptHandle"], "VisibilityTimeout": 2 * HOUR}, {"ReceiptHandle": "x"}]
     changes += [{"ReceiptHandle": one["ReceiptHandle"], "VisibilityTimeout": 0} for one in (b, c)]
-    said = await other.ask("ChangeMessageVisibilityBatch", queue, Entries=entries(changes))
-    assert [one["Id"] for one in said["Failed"]] == ["1"]
+    response = await other.ask("ChangeMessageVisibilityBatch", queue, Entries=entries(changes))
+    assert [one["Id"] for one in response["Failed"]] == ["1"]
     await sqs.delete(queue, c)  # late, but nobody else has it
     [again] = await sqs.receive(queue)
     assert (again["MessageId"], again["Attributes"]["ApproximateReceiveCount"]) == (b["MessageId"], "2")
@@ -123,19 +128,19 @@ async def test_change_message_visibility_applies_per_message(sqs: SqsJsonClient,
     await sqs.hide(queue, b, 0)  # so does a late nack
     assert await refused(sqs.hide(queue, b, 5)) == "InvalidParameterValue"
     late = entries([{"ReceiptHandle": b["ReceiptHandle"], "VisibilityTimeout": seconds} for seconds in (0, 5)])
-    said = await sqs.ask("ChangeMessageVisibilityBatch", queue, Entries=late)
-    assert [(one["Id"], one["Code"]) for one in said["Failed"]] == [("1", "ReceiptHandleIsInvalid")]
+    response = await sqs.ask("ChangeMessageVisibilityBatch", queue, Entries=late)
+    assert [(one["Id"], one["Code"]) for one in response["Failed"]] == [("1", "ReceiptHandleIsInvalid")]
     assert await sqs.counts(queue) == (0, 2, 0)
 
 
 async def test_receipt_handle_is_invalid_in_another_or_recreated_queue(sqs: SqsJsonClient) -> None:
     for queue in ("one", "two"):
         await sqs.send(await sqs.create(queue, VisibilityTimeout=0), "x")
-    [got], _ = await sqs.receive("one"), await sqs.receive("two")
-    assert await refused(sqs.delete("two", got)) == "ReceiptHandleIsInvalid"
+    [message], _ = await sqs.receive("one"), await sqs.receive("two")
+    assert await refused(sqs.delete("two", message)) == "ReceiptHandleIsInvalid"
     await sqs.ask("DeleteQueue", "one")
     await sqs.send(await sqs.create("one"), "x")
-    assert await refused(sqs.delete("one", got)) == "ReceiptHandleIsInvalid"
+    assert await refused(sqs.delete("one", message)) == "ReceiptHandleIsInvalid"
     assert (await sqs.counts("one"), await sqs.counts("two")) == ((1, 0, 0), (1, 0, 0))
 
 
@@ -155,10 +160,10 @@ async def test_fifo_queue_orders_message_groups_and_deduplicates(sqs: SqsJsonCli
     first = await sqs.send(queue, "1", "2", "1", "3", MessageGroupId="a")
     [again] = await other.send(queue, "2", MessageGroupId="a")
     await sqs.send(queue, "4", "other content", MessageGroupId="b", MessageDeduplicationId="same")
-    told = [(one["MessageId"], one["SequenceNumber"]) for one in (*first, again)]
-    assert (told[2], told[4]) == (told[0], told[1])
+    identities = [(one["MessageId"], one["SequenceNumber"]) for one in (*first, again)]
+    assert (identities[2], identities[4]) == (identities[0], identities[1])
     held = await other.receive(queue, 2)
-    assert [(one["MessageId"], one["Attributes"]["SequenceNumber"]) for one in held] == told[:2]
+    assert [(one["MessageId"], one["Attributes"]["SequenceNumber"]) for one in held] == identities[:2]
     assert bodies(await sqs.receive(queue)) == ["4"]
     for message in held:
         await sqs.delete(queue, message)
@@ -177,9 +182,9 @@ async def test_sqs_receive_reusing_an_attempt_id_gets_new_messages_once_the_earl
     assert await other.receive(queue, ReceiveRequestAttemptId="same") == []
     for body in "12":
         await sqs.send(queue, body, MessageGroupId="a")
-        got = await other.receive(queue, ReceiveRequestAttemptId="same")
-        assert (bodies(got), await sqs.receive(queue, ReceiveRequestAttemptId="same")) == ([body], got)
-        await sqs.delete(queue, got[0])
+        received = await other.receive(queue, ReceiveRequestAttemptId="same")
+        assert (bodies(received), await sqs.receive(queue, ReceiveRequestAttemptId="same")) == ([body], received)
+        await sqs.delete(queue, received[0])
 
 
 async def test_fifo_deduplication_can_be_scoped_to_the_message_group(sqs: SqsJsonClient) -> None:
@@ -208,10 +213,10 @@ async def test_sqs_long_polls_of_disconnected_clients_take_no_messages(
             leaving.cancel()
         await asyncio.wait(polls[5:])  # a message that is sent to a connection that is still open stays in flight
         await sqs.send(queue, *"0123456789")
-        got = [message for answer in await asyncio.gather(*polls[:5]) for message in answer]
+        received = [message for answer in await asyncio.gather(*polls[:5]) for message in answer]
     await wait_for_value(sqs.counts, queue, value=(5, 5, 0))
-    got += await sqs.receive(queue)
-    assert sorted(bodies(got)) == list("0123456789")
+    received += await sqs.receive(queue)
+    assert sorted(bodies(received)) == list("0123456789")
 
 
 async def test_stopping_node_ends_sqs_long_polls_with_an_empty_response(
@@ -335,8 +340,8 @@ async def test_record_sent_over_grpc_to_an_sqs_fifo_queue_gets_a_group_id_and_a_
     queue = await sqs.create("steps.fifo")
     async with client.producer(queue) as producer:
         await producer.send_batch([raftmq.NewRecord(b"\xff"), raftmq.NewRecord(b"text", b"\0\7")], partition=0)
-    got = await sqs.receive(queue, MessageAttributeNames=[])
-    assert [(one["Attributes"]["MessageGroupId"], list(one.get("MessageAttributes", ()))) for one in got] == [
+    received = await sqs.receive(queue, MessageAttributeNames=[])
+    assert [(one["Attributes"]["MessageGroupId"], list(one.get("MessageAttributes", ()))) for one in received] == [
         ("raftmq-no-key", ["raftmq-body-encoding"]),
         ("base64:AAc=", []),
     ]
@@ -351,8 +356,8 @@ async def test_amqp_publish_is_partitioned_by_the_key_in_its_raftmq_key_header(
         for key in keys:
             await rabbit.publish("keyed", b"x", headers={"raftmq-key": key.decode()})
     async with client.queue("keyed", "workers") as worker:
-        got = [await anext(aiter(worker)) for _ in keys]
-    assert {one.key: one.partition for one in got} == {key: partition_for_key(key, 2) for key in keys}
+        received = [await anext(aiter(worker)) for _ in keys]
+    assert {one.key: one.partition for one in received} == {key: partition_for_key(key, 2) for key in keys}
 
 
 async def test_one_sqs_receive_returns_ten_large_messages(sqs: SqsJsonClient) -> None:
@@ -389,11 +394,11 @@ async def test_existing_topic_serves_as_an_sqs_queue_and_survives_delete_queue(
         await asyncio.gather(*(producer.send(b"%d" % number, key=b"%d" % number) for number in range(6)))
     queue = await sqs.create("shop.events")
     await sqs.send(queue, "6", "7")
-    got: list[Json] = []
-    while len(got) < 8:
-        got += await sqs.receive(queue, wait=20)
-    assert (sorted(bodies(got)), len({one["MessageId"] for one in got})) == (list("01234567"), 8)
-    handles = entries([{"ReceiptHandle": one["ReceiptHandle"]} for one in got])
+    received: list[Json] = []
+    while len(received) < 8:
+        received += await sqs.receive(queue, wait=20)
+    assert (sorted(bodies(received)), len({one["MessageId"] for one in received})) == (list("01234567"), 8)
+    handles = entries([{"ReceiptHandle": one["ReceiptHandle"]} for one in received])
     assert (await sqs.ask("DeleteMessageBatch", queue, Entries=handles))["Failed"] == []
     await sqs.ask("DeleteQueue", queue)
     assert await sqs.ask("ListQueues") == {}
@@ -529,16 +534,16 @@ async def test_sqs_move_task_survives_a_node_kill_and_leaves_messages_sent_after
     texts = await dead_letters(sqs, client, 30)
     await sqs.ask("StartMessageMoveTask", SourceArn=arn("dead"), MaxNumberOfMessagesPerSecond=10)
     await sqs.send("dead", "later")
-    got = await other.receive("work", wait=20, VisibilityTimeout=HOUR)
+    received = await other.receive("work", wait=20, VisibilityTimeout=HOUR)
     await cluster.kill(NodeId(1))
     await wait_for_value(status_of, other, "dead", value="COMPLETED")
     while more := await other.receive("work", VisibilityTimeout=HOUR):
-        got += more
-    assert sorted(bodies(got)) == texts
+        received += more
+    assert sorted(bodies(received)) == texts
     assert bodies(await other.receive("dead", wait=20)) == ["later"]
 
 
 async def test_boto3_sqs_example_processes_and_redrives_its_orders(cluster: LocalCluster) -> None:
     endpoint = f"http://127.0.0.1:{cluster.config.nodes[0].sqs_port}"
-    said = await run([sys.executable, "sqs_orders.py", endpoint], EXAMPLES, AWS_EC2_METADATA_DISABLED="true")
-    assert said.splitlines() == ["packed order 1", "packed order 3", "gave up order 2", "packed order 2"]
+    output = await run([sys.executable, "sqs_orders.py", endpoint], EXAMPLES, AWS_EC2_METADATA_DISABLED="true")
+    assert output.splitlines() == ["packed order 1", "packed order 3", "gave up order 2", "packed order 2"]

@@ -74,23 +74,23 @@ async def test_upstream_sqs_suite_of_moto_passes(cluster: LocalCluster, tmp_path
         "tests/test_sqs/test_sqs.py",
         "tests/test_sqs/test_sqs_message_attributes.py",
     )
-    said = await run(
+    output = await run(
         [*PYTEST, *files, "-k", f"not ({' or '.join((*MOTO_ELSEWHERE, *MOTO_DIFFERS))})"], tmp_path / source,
         PYTHONPATH=packages, TEST_SERVER_MODE="true", TEST_SERVER_MODE_ENDPOINT=endpoint(cluster),
         MOTO_CALL_RESET_API="false", **aws_environment(cluster),
     )  # fmt: skip
-    assert passed(said) >= 130
+    assert passed(output) >= 130
 
 
 async def test_upstream_sqs_suite_of_kombu_passes(cluster: LocalCluster, tmp_path: Path) -> None:
     """The tests that connect to a closed port are left out."""
     place = checkout("kombu", tmp_path)
-    said = await run(
+    output = await run(
         [*PYTEST, "-E", "sqs", "t/integration/test_sqs.py", "-k", "not test_failed"], place,
         PYTHONPATH=installed(tmp_path, "pycurl", "pytest-rerunfailures"), SQS_HOST="127.0.0.1",
         SQS_PORT=str(cluster.config.nodes[0].sqs_port), **aws_environment(cluster),
     )  # fmt: skip
-    assert passed(said) >= 17
+    assert passed(output) >= 17
 
 
 async def test_celery_returns_task_results_over_sqs(cluster: LocalCluster, tmp_path: Path) -> None:
@@ -98,12 +98,12 @@ async def test_celery_returns_task_results_over_sqs(cluster: LocalCluster, tmp_p
         "result_backend": f"file://{tmp_path}", "worker_enable_remote_control": False,
         "broker_transport_options": {"region": "us-east-1", "is_secure": False},
     }  # fmt: skip
-    said = await told(
+    report = await told(
         [sys.executable, "check.py", "results"], copy_client("celery-app", tmp_path), SETTINGS=json.dumps(settings),
         BROKER=endpoint(cluster).replace("http://", "sqs://any:any@"), PYTHONPATH=installed(tmp_path, "pycurl"),
         **aws_environment(cluster),
     )  # fmt: skip
-    assert said == {"sum": 5, "retries": 2, "group": [0, 2, 4, 6, 8]}
+    assert report == {"sum": 5, "retries": 2, "group": [0, 2, 4, 6, 8]}
 
 
 async def test_javascript_sqs_sdk_keeps_fifo_order_when_the_leader_is_killed(
@@ -112,6 +112,6 @@ async def test_javascript_sqs_sdk_keeps_fifo_order_when_the_leader_is_killed(
     place = copy_client("sqs-js", tmp_path)
     fetch_or_skip([tool("npm"), "install", "--silent"], place)
     command = [tool("node"), "check.mjs", endpoint(cluster), endpoint(cluster, 2), kill_first(cluster)]
-    said = await told(command, place, **aws_environment(cluster))
+    report = await told(command, place, **aws_environment(cluster))
     assert cluster.running == cluster.nodes[1:]
-    assert said == {"groups": [list(range(group, 300, 2)) for group in (0, 1)], "error": "QueueDoesNotExist"}
+    assert report == {"groups": [list(range(group, 300, 2)) for group in (0, 1)], "error": "QueueDoesNotExist"}

@@ -152,14 +152,14 @@ def run_gate(
 def run_test(name: str, test: str) -> str:
     """Run a test with the mutant applied. Returns "caught" if the test fails, and "missed" if it passes."""
     os.chdir(ROOT)
-    said = io.StringIO()
-    with pytest.MonkeyPatch.context() as patch, redirect_stdout(said):
+    output = io.StringIO()
+    with pytest.MonkeyPatch.context() as patch, redirect_stdout(output):
         all_mutants()[name].apply(patch)
         code = pytest.main(["-q", "-x", "-p", "no:cacheprovider", f"--timeout={TEST_S}", "-W", REWRITE_WARNING, test])
-    if _BROKEN.search(said.getvalue()):
-        raise Unfit(f"{name}: {said.getvalue()[-2000:]}")
+    if _BROKEN.search(output.getvalue()):
+        raise Unfit(f"{name}: {output.getvalue()[-2000:]}")
     if code not in (pytest.ExitCode.OK, pytest.ExitCode.TESTS_FAILED):
-        raise RuntimeError(f"{name}: pytest ended with {code!r}\n{said.getvalue()[-2000:]}")
+        raise RuntimeError(f"{name}: pytest ended with {code!r}\n{output.getvalue()[-2000:]}")
     return "caught" if code == pytest.ExitCode.TESTS_FAILED else "missed"
 
 

@@ -16,8 +16,8 @@ def table(rows: list[tuple[Mutant, Found]]) -> str:
     run = [found for _, found in rows if found.tried or found.tested]
     caught = sum(found.is_caught for found in run)
     sources = sorted({found.key.split()[0] for found in run})
-    told = f"{len(rows)} mutants, {len(run)} of them run, {caught} caught; on source {', '.join(sources) or 'none'}."
-    return "\n".join([*lines, "", told])
+    summary = f"{len(rows)} mutants, {len(run)} of them run, {caught} caught; on source {', '.join(sources) or 'none'}."
+    return "\n".join([*lines, "", summary])
 
 
 def _simulated(found: Found) -> str:

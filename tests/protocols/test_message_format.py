@@ -119,10 +119,12 @@ def receive_kafka(record: types_pb2.Record) -> Received:
 
 
 def receive_amqp(record: types_pb2.Record) -> Received:
-    got = envelope_of(record, "queue")
-    assert len(got.written) <= PROPERTIES_BYTES_MAX
-    values = {name: value.encode() if isinstance(value, str) else value for name, value in got.headers.items()}
-    properties = [(PROPERTY_HEADERS[name], value) for name, value in got.properties.items() if name in PROPERTY_HEADERS]
+    envelope = envelope_of(record, "queue")
+    assert len(envelope.written) <= PROPERTIES_BYTES_MAX
+    values = {name: value.encode() if isinstance(value, str) else value for name, value in envelope.headers.items()}
+    properties = [
+        (PROPERTY_HEADERS[name], value) for name, value in envelope.properties.items() if name in PROPERTY_HEADERS
+    ]
     message, omitted = _with_other_headers(record.value, values.pop(KEY, None), values)
     return message._replace(headers=message.headers + properties), omitted
 
@@ -174,12 +176,12 @@ def test_message_keeps_body_and_key_across_protocols_and_omitted_headers_are_rep
             assert any(len(value) > 65_536 for _, value in message.headers)
             continue
         for receive in RECEIVERS:
-            got, omitted = receive(record)
+            received, omitted = receive(record)
             pair = send.__name__, receive.__name__
-            assert (got.body, got.key) == (sent.body, sent.key), pair
+            assert (received.body, received.key) == (sent.body, sent.key), pair
             for name, value in sent.headers:
-                if (name, value) in got.headers:
-                    got.headers.remove((name, value))
+                if (name, value) in received.headers:
+                    received.headers.remove((name, value))
                 else:
                     assert (name, len(value)) in omitted, pair
                     assert sum(len(value) for _, value in sent.headers) > 120_000, pair
@@ -277,8 +279,8 @@ LAYOUT_FIELDS = st.sampled_from(["exchange", "headers", "unmapped", "key_positio
 @given(st.dictionaries(LAYOUT_FIELDS, JSON | st.just([[0, "AWFW"], [9, "AQ=="]]), max_size=2))
 def test_record_with_a_corrupt_amqp_metadata_header_still_converts_to_an_amqp_message(changes: dict[str, Any]) -> None:
     layout = json.dumps({"exchange": "", "headers": {}} | changes).encode()
-    got = envelope_of(record_of(Message(b"", b"k", [(LAYOUT, layout), ("b", b"kept")])), "queue")
-    assert Envelope.parse(got.whole).headers["b"] == "kept"
+    envelope = envelope_of(record_of(Message(b"", b"k", [(LAYOUT, layout), ("b", b"kept")])), "queue")
+    assert Envelope.parse(envelope.whole).headers["b"] == "kept"
 
 
 @pytest.mark.parametrize("is_legacy", [False, True])
@@ -289,9 +291,15 @@ def test_amqp_consumer_sees_headers_edited_by_another_protocol(is_legacy: bool) 
     changes = {"card": None, "tries": b"2", "size": b"large", "content-type": b"a/b", "raftmq-dead-letter-topic": b"t"}
     record = edited(published(sent, is_legacy=is_legacy), changes)
     record.key = b"customer"
-    got = envelope_of(record, "queue")
-    assert got.headers == {"tries": 2, "size": "large", "items": [1], "raftmq-dead-letter-topic": "t", KEY: "customer"}
-    assert (got.route, got.properties["content_type"], got.priority) == (sent.route, b"a/b", 3)
+    received = envelope_of(record, "queue")
+    assert received.headers == {
+        "tries": 2,
+        "size": "large",
+        "items": [1],
+        "raftmq-dead-letter-topic": "t",
+        KEY: "customer",
+    }
+    assert (received.route, received.properties["content_type"], received.priority) == (sent.route, b"a/b", 3)
     assert is_legacy or b"0000 1111" not in record.SerializeToString()
 
 

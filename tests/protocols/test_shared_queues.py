@@ -296,8 +296,12 @@ async def test_grpc_publish_reaches_exclusive_amqp_queues_without_revealing_thei
         assert not (await c.grpc.publish("news", b"for nobody", routing_key="us.ny")).routed
         assert "amq.gen" not in repr(await c.grpc.exchanges.trace("news", routing_key="eu.fr"))
         for listener, queue in listeners.items():
-            got = await until(functools.partial(listener.get, queue))
-            assert (got.body, got.method.exchange, got.method.routing_key) == (b"for all", "news", "eu.fr")
+            delivery = await until(functools.partial(listener.get, queue))
+            assert (delivery.body, delivery.method.exchange, delivery.method.routing_key) == (
+                b"for all",
+                "news",
+                "eu.fr",
+            )
             assert await listener.get(queue) is None
 
 

@@ -191,15 +191,15 @@ async def test_repeated_basic_auth_password_is_hashed_only_once(
 
 async def test_an_unknown_user_is_refused_like_a_wrong_password(cluster: Cluster) -> None:
     node = cluster.node()
-    told = set()
+    messages = set()
     for user, password in (("billing", "wrong"), ("nobody", "wrong")):
         with pytest.raises(Unauthenticated) as error:
             await sign_in(node, user, password)
-        told.add(str(error.value))
+        messages.add(str(error.value))
         with pytest.raises(Unauthenticated) as error:
             await name(node, basic(f"{user}:{password}"))
-        told.add(str(error.value))
-    assert len(told) == 1
+        messages.add(str(error.value))
+    assert len(messages) == 1
 
 
 async def test_failed_scram_and_basic_logins_share_one_throttle(cluster: Cluster) -> None:

@@ -41,13 +41,13 @@ def test_certificate_login_rejects_an_expired_certificate_or_wrong_key() -> None
 
 
 @pytest.mark.parametrize(
-    "key, told",
+    "key, expected_text",
     [
         (rsa.generate_private_key(65537, 1024), "RSA of 1024 bits"),
         (ec.generate_private_key(ec.SECP256K1()), "EC of 256"),
     ],
 )
-def test_certificate_login_rejects_and_names_an_unsupported_key_type(key: Any, told: str) -> None:
+def test_certificate_login_rejects_and_names_an_unsupported_key_type(key: Any, expected_text: str) -> None:
     name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "billing")])
     now = datetime.now(UTC)
     draft = x509.CertificateBuilder(name, name, key.public_key(), 1, now, now + timedelta(days=1))
@@ -55,7 +55,7 @@ def test_certificate_login_rejects_and_names_an_unsupported_key_type(key: Any, t
         serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
     )
     pems = Pems(b"", draft.sign(key, hashes.SHA256()).public_bytes(serialization.Encoding.PEM), private)
-    with pytest.raises(Unauthenticated, match=told):
+    with pytest.raises(Unauthenticated, match=expected_text):
         make_assertion(pems, "c")
 
 

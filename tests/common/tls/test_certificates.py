@@ -70,8 +70,8 @@ def test_key_and_certificate_errors_name_the_file(authority: Authority) -> None:
         "holds no certificate": Pems(b"", b"\xff\xfenothing", good.key),
         "it expired on": expired,
     }
-    for said, pems in cases.items():
-        with pytest.raises(CertificateError, match=said) as error:
+    for expected_text, pems in cases.items():
+        with pytest.raises(CertificateError, match=expected_text) as error:
             check_pair(pems, "a.pem", "a.key")
         assert "a.pem" in str(error.value) or "a.key" in str(error.value)
 

@@ -21,8 +21,10 @@ def test_follower_installs_consecutive_snapshots_and_ignores_an_older_one() -> N
     second = SnapshotMeta(LogIndex(9), Term(2), members(1, 2))
     for meta in (first, second):
         commit = solo.node.commit_index
-        told = solo.step(InstallSnapshot(replica(2), replica(1), Term(2), meta))
-        assert told == [append_reply(1, 2, 2, match=commit, commit=commit)], "perhaps the leader's log goes back so far"
+        replies = solo.step(InstallSnapshot(replica(2), replica(1), Term(2), meta))
+        assert replies == [append_reply(1, 2, 2, match=commit, commit=commit)], (
+            "perhaps the leader's log goes back so far"
+        )
         assert solo.host.ordered == meta
         solo.host.install(meta)
         assert solo.take() == [append_reply(1, 2, 2, match=meta.index, commit=meta.index)]

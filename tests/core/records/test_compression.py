@@ -143,10 +143,10 @@ def test_damaged_compressed_frame_raises_only_corrupt_batch(
     for _ in range(data.draw(st.integers(1, 4))):
         payload[data.draw(st.integers(0, len(payload) - 1))] = data.draw(st.integers(0, 255))
     try:
-        told = inflate(codec, bytes(payload), len(raw))
+        inflated = inflate(codec, bytes(payload), len(raw))
     except CorruptBatch:
         return
-    assert len(told) == len(raw)
+    assert len(inflated) == len(raw)
 
 
 def refused(codec: int, payload: bytes, raw_size: int) -> RaftmqError:

@@ -120,8 +120,8 @@ async def test_client_picks_up_a_changed_password_from_its_callback(
 
 async def test_bad_password_from_a_callback_fails_without_a_retry(node: Node) -> None:
     given = iter(["wrong", None])
-    for told in (Unauthenticated, InvalidArgument):
-        with pytest.raises(told, match=r"wrong|returned NoneType"):
+    for error_type in (Unauthenticated, InvalidArgument):
+        with pytest.raises(error_type, match=r"wrong|returned NoneType"):
             async with client(node, user="billing", password=lambda: next(given)):
                 pass
     assert next(given, "asked once each") == "asked once each"
@@ -240,12 +240,12 @@ async def test_scram_login_works_with_plain_grpc_stubs(node: Node) -> None:
     salted = hashlib.pbkdf2_hmac("sha256", PASSWORD.encode(), base64.b64decode(salt), int(iterations))
     client_key = hmac.digest(salted, b"Client Key", "sha256")
     last = f"c=biws,r={nonce}"
-    said = f"{first},{challenge},{last}".encode()
-    signature = hmac.digest(hashlib.sha256(client_key).digest(), said, "sha256")
+    auth_message = f"{first},{challenge},{last}".encode()
+    signature = hmac.digest(hashlib.sha256(client_key).digest(), auth_message, "sha256")
     proof = bytes(a ^ b for a, b in zip(client_key, signature, strict=True))
     await call.write(access_pb2.LoginRequest(data=f"{last},p={base64.b64encode(proof).decode()}".encode()))
     answer = await call.read()
-    server_signature = hmac.digest(hmac.digest(salted, b"Server Key", "sha256"), said, "sha256")
+    server_signature = hmac.digest(hmac.digest(salted, b"Server Key", "sha256"), auth_message, "sha256")
     assert answer.data == b"v=" + base64.b64encode(server_signature)
 
     metadata = (("authorization", f"Bearer {answer.session.token}"),)

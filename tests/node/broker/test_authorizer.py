@@ -122,8 +122,8 @@ async def test_create_topics_authorizes_each_topic_and_its_queue_groups(guarded:
     ]
     request = admin_pb2.CreateTopicsRequest(topics=[admin_pb2.CreateTopicRequest(**topic) for topic, _ in wanted])
     answer = admin_pb2.CreateTopicsResponse.FromString(await called(guarded, "Admin.CreateTopics", request, BILLING))
-    told = [result.error.message.removeprefix("billing may not ") for result in answer.results]
-    assert told == [error for _, error in wanted]
+    messages = [result.error.message.removeprefix("billing may not ") for result in answer.results]
+    assert messages == [error for _, error in wanted]
     assert [spec.name for spec, *_ in guarded.cluster.created] == ["b1", "bq1"]
 
 
@@ -298,17 +298,17 @@ async def test_no_response_leaks_the_name_of_a_forbidden_resource(guarded: Node,
         )
     beat = groups_pb2.HeartbeatRequest(group="single", member_id="m", topics=["single", "orders"])
     await called(guarded, "Groups.Heartbeat", beat, ADMIN)
-    told = set()
+    revealing = set()
     lists = {name: method.filters for name, method in METHODS.items() if method.filters}
     for name in [name for name, method in METHODS.items() if method.reads]:
         if any(b"orders" in answer.SerializeToString() for answer in await _responses(guarded, clock, name, ADMIN)):
-            told.add(name)
+            revealing.add(name)
         for answer in await _responses(guarded, clock, name, BILLING):
             assert b"orders" not in answer.SerializeToString(), f"{name}: {answer}"
             if name in lists and hasattr(answer, "total"):
                 (rows,) = {path for path in lists[name] if "[]" not in path}
                 assert answer.total == len(getattr(answer, rows)), f"{name}: {answer}"
-    assert lists.keys() - told == {"Monitoring.TraceRecord"}, "it needs a log"
+    assert lists.keys() - revealing == {"Monitoring.TraceRecord"}, "it needs a log"
 
 
 async def test_topic_stats_name_the_slowest_consumer_group_among_those_the_caller_may_see(guarded: Node) -> None:

@@ -105,8 +105,8 @@ class Node:
 
 def letter(offset: int, **known: Any) -> Peeked:
     record = types_pb2.Record(key=b"ann", value=b"%d" % offset, headers=[types_pb2.Header(name="own", value=b"one")])
-    told = {"reason": "TOO_MANY_FAILURES", "error": "no such customer", "parked_tick": 77, "record": record}
-    values: dict[str, Any] = told | known
+    defaults = {"reason": "TOO_MANY_FAILURES", "error": "no such customer", "parked_tick": 77, "record": record}
+    values: dict[str, Any] = defaults | known
     return Peeked(offset, 4, 3, 0, **values)
 
 
@@ -190,8 +190,8 @@ async def test_raft_command_marking_dead_letters_as_forwarded_has_no_timestamps_
     node.image.cluster_version = PARKINGS_NAMED - 1
     node.parked = [letter(2)]
     await node.look()
-    told = [(list(op.offsets), list(op.parked_ticks)) for op in node.ops]
-    assert told == [([0, 1], [77, 78]), ([2], [])]
+    marked = [(list(op.offsets), list(op.parked_ticks)) for op in node.ops]
+    assert marked == [([0, 1], [77, 78]), ([2], [])]
 
 
 async def test_forwarded_dead_letter_has_its_timestamps_priority_and_headers_clamped_to_valid_ranges() -> None:
@@ -361,8 +361,8 @@ async def test_dead_letter_is_not_routed_back_to_a_queue_it_came_from_unless_a_c
     node = Node(parked, dead_letter_exchange="dead")
     add_dead_letter_exchange(node, own=["orders"], back=["first"], both=["first", "other"])
     await node.look()
-    told = [(request.topic, headers_of(request.records[0])) for request in node.requests]
-    assert [(topic, one.get("dead-letter-path"), one["dead-letter-reason"]) for topic, one in told] == [
+    copies = [(request.topic, headers_of(request.records[0])) for request in node.requests]
+    assert [(topic, one.get("dead-letter-path"), one["dead-letter-reason"]) for topic, one in copies] == [
         ("other", b"first,orders", b"EXPIRED"), ("first", None, b"rejected"),
     ]  # fmt: skip
     assert [one.offset for one in node.parked] == [0, 1]

@@ -101,6 +101,6 @@ def test_message_dead_lettered_again_while_being_copied_reaches_the_dead_letter_
     assert copied.unrouted() == []
     assert len({request.message_id for request in copied.requests}) == 2
     headers = [{header.name: header.value for header in request.records[0].headers} for request in copied.requests]
-    assert [told["raftmq-dead-letter-reason"] for told in headers] == [b"bad", b"again"]
+    assert [letter_headers["raftmq-dead-letter-reason"] for letter_headers in headers] == [b"bad", b"again"]
     parked = copied.machine.queues.groups[QueueId(copied.known.id)].parked
     assert (Offset(0) in parked.offsets) is not remove

@@ -162,8 +162,8 @@ async def test_forwarded_produce_is_retried_after_a_leadership_error(pair: Pair,
 async def test_forwarded_produce_is_not_retried_after_other_errors(pair: Pair, error: RaftmqError) -> None:
     first, second = pair
     second.host.errors = [error]
-    told = await rejection(first.broker.Produce(produce()))
-    assert (type(told), told.outcome, told.metadata) == (type(error), error.outcome, error.metadata)
+    received = await rejection(first.broker.Produce(produce()))
+    assert (type(received), received.outcome, received.metadata) == (type(error), error.outcome, error.metadata)
     assert len(first.hops) == 1
 
 

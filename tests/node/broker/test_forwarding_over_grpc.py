@@ -113,8 +113,8 @@ async def test_forwarded_error_keeps_its_outcome_and_metadata(node: Node, error:
     async with forwarder_to(node.calls, CallCounts()) as forwarder:
         with pytest.raises(type(error)) as caught:
             await forwarder(NodeId(1), PRODUCE, produce(), 10_000, ANONYMOUS)
-    told = caught.value
-    assert (told.outcome, told.message, told.metadata) == (error.outcome, error.message, error.metadata)
+    received = caught.value
+    assert (received.outcome, received.message, received.metadata) == (error.outcome, error.message, error.metadata)
 
 
 async def test_forwarded_internal_error_reveals_only_its_error_id(node: Node) -> None:

@@ -107,8 +107,8 @@ async def test_consumer_group_offset_reset_stores_the_given_metadata_string_with
     for metadata in ("by ann", ""):
         reset.metadata = metadata
         await node.groups.ResetOffsets(reset)
-        [told] = (await node.groups.FetchOffsets(groups_pb2.FetchOffsetsRequest(group="g"))).offsets
-        assert told.metadata == metadata
+        [stored] = (await node.groups.FetchOffsets(groups_pb2.FetchOffsetsRequest(group="g"))).offsets
+        assert stored.metadata == metadata
 
 
 async def test_leaderless_partition_does_not_hide_the_lag_of_the_others(node: Node, clock: LoopClock) -> None:
@@ -154,7 +154,7 @@ async def test_group_coordinator_with_stale_metadata_fails_offset_calls_as_not_r
     """It may be cut off from only the controller leader, and believe that its metadata is current."""
     lead(node)
     for member in "ab":
-        told = await join(node, member)
+        response = await join(node, member)
     await node.groups.CommitOffsets(commit(("orders", 0, 5), member_id="a", member_epoch=1))
     groups = node.cluster.image.topics[GROUPS_TOPIC]
     node.cluster.image = replace(image_of(groups), next_topic_id=ORDERS.topic_id)
@@ -167,7 +167,7 @@ async def test_group_coordinator_with_stale_metadata_fails_offset_calls_as_not_r
             await node.calls.serve(
                 f"/raftmq.v1.Groups/{method}", asked.SerializeToString(), None, ANONYMOUS, forwarded=True
             )
-    beat = groups_pb2.HeartbeatRequest(group="g", member_id="a", member_epoch=told.member_epoch)
+    beat = groups_pb2.HeartbeatRequest(group="g", member_id="a", member_epoch=response.member_epoch)
     beat.owned.add(topic="orders", partitions=[0, 1, 2])
     await node.groups.Heartbeat(beat)
     assert not (

@@ -59,9 +59,9 @@ async def test_transactional_offsets_take_effect_when_the_transaction_commits(
     both = commit(("orders", 0, 5), ("orders", 9, 1), member_id="a", member_epoch=1, transaction=transaction())
     assert [one.partition for one in (await node.groups.CommitOffsets(both)).refused] == [9]
     assert transactions.enlisted == [("billing", [], ["g"])]
-    told = await fetched(node, despite=True)
-    assert not told.offsets
-    assert [(one.topic, list(one.partitions)) for one in told.in_doubt] == [("orders", [0])]
+    response = await fetched(node, despite=True)
+    assert not response.offsets
+    assert [(one.topic, list(one.partitions)) for one in response.in_doubt] == [("orders", [0])]
     await end(node)
     assert await committed(node) == {("orders", 0): 5}
 

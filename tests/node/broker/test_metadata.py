@@ -38,11 +38,11 @@ async def test_get_metadata_lists_nodes_topics_and_partition_leaders(node: Node)
 
 
 @pytest.mark.parametrize(
-    ("asked", "told"), [([], ["orders", "single"]), (["single", "nope", "single"], ["single"]), (["nope"], [])]
+    ("asked", "expected"), [([], ["orders", "single"]), (["single", "nope", "single"], ["single"]), (["nope"], [])]
 )
-async def test_metadata_request_omits_unknown_topics(node: Node, asked: list[str], told: list[str]) -> None:
+async def test_metadata_request_omits_unknown_topics(node: Node, asked: list[str], expected: list[str]) -> None:
     answer = await node.broker.GetMetadata(broker_pb2.GetMetadataRequest(topics=asked))
-    assert [topic.name for topic in answer.topics] == told
+    assert [topic.name for topic in answer.topics] == expected
 
 
 async def test_list_topics_returns_all_topics_and_describe_topic_returns_the_same_details(node: Node) -> None:

@@ -117,8 +117,10 @@ async def test_poll_reads_assigned_partitions_from_the_committed_offsets() -> No
             assert (one.offset, answer.next.offset) == (1, 2)
             assert one.record.value == b"%d: new" % answer.next.partition
             seen.add(answer.next.partition)
-            told = groups_pb2.CommitOffsetsRequest(group="g", member_id="a", member_epoch=1, offsets=[answer.next])
-            assert not (await node.groups.CommitOffsets(told)).refused
+            commit_request = groups_pb2.CommitOffsetsRequest(
+                group="g", member_id="a", member_epoch=1, offsets=[answer.next]
+            )
+            assert not (await node.groups.CommitOffsets(commit_request)).refused
         assert seen == {0, 1, 2}
         assert not (await poll(node)).HasField("next")
 
@@ -227,8 +229,8 @@ async def test_consumer_poll_reads_newly_assigned_partitions_only_after_the_next
     epoch = (await join(node)).member_epoch
     await node.groups.Heartbeat(groups_pb2.HeartbeatRequest(group="g", member_id="b", member_epoch=epoch, leave=True))
     assert not (await poll(node, epoch=epoch)).records
-    told = await node.groups.Heartbeat(groups_pb2.HeartbeatRequest(group="g", member_id="a", member_epoch=epoch))
-    assert (await poll(node, epoch=told.member_epoch)).records
+    response = await node.groups.Heartbeat(groups_pb2.HeartbeatRequest(group="g", member_id="a", member_epoch=epoch))
+    assert (await poll(node, epoch=response.member_epoch)).records
 
 
 async def test_concurrent_first_polls_do_not_rewind_the_committed_offset(

@@ -227,9 +227,9 @@ async def test_produce_stream_resumes_pipelining_once_the_topic_is_known() -> No
 async def test_produce_stream_returns_the_leaders_error_unchanged(node: Node, error: RaftmqError) -> None:
     node.host.errors = [error]
     found = await results(node, requests(produce(), produce()))
-    told = error_in(found[100])
-    assert type(told) is type(error)
-    assert (told.message, told.outcome, told.metadata, told.retry_after_ms) == (
+    decoded = error_in(found[100])
+    assert type(decoded) is type(error)
+    assert (decoded.message, decoded.outcome, decoded.metadata, decoded.retry_after_ms) == (
         error.message, error.outcome, error.metadata, error.retry_after_ms,
     )  # fmt: skip
     assert found[101].response.receipt.base_offset == 0
@@ -488,8 +488,12 @@ def test_error_embedded_in_a_stream_response_decodes_to_the_same_exception_as_it
 
 def test_unknown_error_reason_falls_back_to_the_class_of_its_status_code() -> None:
     later = types_pb2.Error(code=14, reason="TOO_MUCH_RAIN", message="wet")
-    told = grpc_status.from_message(later)
-    assert (type(told), told.outcome, told.metadata) == (Unavailable, Outcome.UNKNOWN, {"reason": "TOO_MUCH_RAIN"})
+    decoded = grpc_status.from_message(later)
+    assert (type(decoded), decoded.outcome, decoded.metadata) == (
+        Unavailable,
+        Outcome.UNKNOWN,
+        {"reason": "TOO_MUCH_RAIN"},
+    )
     assert type(grpc_status.from_message(types_pb2.Error(code=9999, reason="X"))) is RaftmqError
 
 

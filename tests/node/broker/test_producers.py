@@ -73,9 +73,9 @@ def ids(answer: broker_pb2.DescribeProducersResponse) -> list[tuple[int, list[in
 async def test_describe_producers_reports_epoch_sequences_and_expiry(pair: Pair) -> None:
     set_producers(pair, (5,), (), ())
     answer = await pair[0].broker.DescribeProducers(describe_request(partitions=[0]))
-    [told] = answer.partitions
-    assert (told.partition, told.leader_epoch) == (0, TERM)
-    [info] = told.producers
+    [partition] = answer.partitions
+    assert (partition.partition, partition.leader_epoch) == (0, TERM)
+    [info] = partition.producers
     assert (info.producer_id, info.producer_epoch, info.first_sequence, info.last_sequence) == (5, 4, 0, 4)
     assert info.last_offset == 4
     assert info.last_appended.ToMilliseconds() == 1_700_000_000_000
@@ -99,9 +99,9 @@ async def test_describe_producers_pages_list_each_producer_once(pair: Pair, size
     pages = 0
     while True:
         answer = await pair[asked_first].broker.DescribeProducers(request)
-        told = [(number, one) for number, ones in ids(answer) for one in ones]
-        assert len(told) <= size
-        found = found + told
+        listed = [(number, one) for number, ones in ids(answer) for one in ones]
+        assert len(listed) <= size
+        found = found + listed
         pages = pages + 1
         if not answer.HasField("next"):
             break
@@ -123,24 +123,24 @@ def test_describe_producers_page_merged_from_several_leaders_equals_that_of_one_
     """However the leaders are placed, cutting each leader's page at the same size loses nothing from the
     merged page."""
     page = _Page(size, ProducerId(0), 0, 0)
-    told = [
+    partitions = [
         broker_pb2.PartitionProducers(
             partition=number, producers=[broker_pb2.ProducerInfo(producer_id=one) for one in sorted(ones)]
         )
         for number, ones in enumerate(known)
     ]
-    far = [one for one in told if elsewhere[one.partition]]
+    far = [one for one in partitions if elsewhere[one.partition]]
     cut, end = page.cut(far, False)
     behind = [] if end is None else [one.partition for one in far if one.partition > end.partition]
     merged = sorted(
         [
-            *(one for one in told if not elsewhere[one.partition]),
+            *(one for one in partitions if not elsewhere[one.partition]),
             *cut,
             *(broker_pb2.PartitionProducers(partition=number) for number in behind),
         ],
         key=lambda one: one.partition,
     )
-    whole, whole_end = page.cut(told, False)
+    whole, whole_end = page.cut(partitions, False)
     parts, parts_end = page.cut(merged, end is not None)
     assert parts_end == whole_end
     assert [list(part.producers) for part in parts if part.producers] == [

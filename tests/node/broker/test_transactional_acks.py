@@ -98,6 +98,6 @@ async def test_transactional_ack_after_the_transaction_ended_is_fenced_and_locks
 async def test_queue_consumer_stream_accepts_transactional_acks_and_reports_each_failed_one(nodes: list[Node]) -> None:
     call = await opened(nodes[0])
     await call.write(Request(correlation_id=5, ack=ack((0, 7), (0, 9))))
-    told = await result(call)
-    assert (told.correlation_id, [failure.position for failure in told.failures]) == (5, [1])
+    response = await result(call)
+    assert (response.correlation_id, [failure.position for failure in response.failures]) == (5, [1])
     await call.done_writing()

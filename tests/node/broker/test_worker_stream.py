@@ -80,13 +80,13 @@ async def nodes(queues: Queues) -> AsyncIterator[list[Node]]:
 
 
 def publish(number: int, size: int = 1, **values: Any) -> queue_pb2.WorkRequest:
-    told: dict[str, Any] = {
+    defaults: dict[str, Any] = {
         "topic": "orders",
         "group": "billing",
         "tokens": [TOKEN],
         "records": [types_pb2.Record(value=b"r" * size)],
     }
-    asked = queue_pb2.AckAndPublishRequest(**(told | values))
+    asked = queue_pb2.AckAndPublishRequest(**(defaults | values))
     return Request(correlation_id=number, ack_and_publish=asked)
 
 
@@ -101,9 +101,9 @@ async def test_atomic_ack_and_publish_on_a_queue_consumer_stream_succeeds_throug
     queues.let_go.set()
     call = await opened(nodes[asked])
     await call.write(publish(3, timeout=Duration(seconds=70)))
-    told = await result(call)
-    assert (told.correlation_id, told.error.reason, list(told.failures)) == (3, "", [])
-    assert (told.receipt.topic, told.receipt.partition, told.receipt.base_offset) == ("orders", 0, 8)
+    response = await result(call)
+    assert (response.correlation_id, response.error.reason, list(response.failures)) == (3, "", [])
+    assert (response.receipt.topic, response.receipt.partition, response.receipt.base_offset) == ("orders", 0, 8)
     (request,) = queues.published
     assert [token.offset for token in request.acks.tokens] == [7]
     assert 60_000 < request.acks.timeout_ms <= 70_000
@@ -117,13 +117,13 @@ async def test_queue_consumer_stream_stays_open_after_a_rejected_publish(nodes: 
     for error in (LeaseExpired("it is over"), QueueFull("no room"), ValueError("a bug")):
         queues.answer = error
         await call.write(publish(1))
-        told = await result(call)
-        assert told.error.reason == getattr(error, "reason", "INTERNAL")
-        assert not told.HasField("receipt")
+        response = await result(call)
+        assert response.error.reason == getattr(error, "reason", "INTERNAL")
+        assert not response.HasField("receipt")
     queues.answer = [0]
     await call.write(publish(2, processed_keys=[b"k"]))
-    told = await result(call)
-    assert (list(told.already_processed), told.HasField("receipt"), told.error.reason) == ([0], False, "")
+    response = await result(call)
+    assert (list(response.already_processed), response.HasField("receipt"), response.error.reason) == ([0], False, "")
     failures = {(rpc_methods.WORK.path, reason): 1 for reason in ("INTERNAL", "LEASE_EXPIRED", "QUEUE_FULL")}
     assert nodes[0].server.counts.snapshot() == failures
     call.cancel()
@@ -148,9 +148,9 @@ async def test_invalid_atomic_ack_and_publish_request_is_rejected_with_an_error_
 ) -> None:
     call = await opened(nodes[0])
     await call.write(publish(5, **values))
-    told = await result(call)
-    refused = grpc_status.from_message(told.error)
-    assert (told.correlation_id, refused.reason, refused.field) == (5, "INVALID_ARGUMENT", field)
+    response = await result(call)
+    refused = grpc_status.from_message(response.error)
+    assert (response.correlation_id, refused.reason, refused.field) == (5, "INVALID_ARGUMENT", field)
     assert not queues.published
     await call.write(ack(6))
     assert (await result(call)).correlation_id == 6
@@ -164,9 +164,9 @@ async def test_blocked_publishes_do_not_block_later_acks_on_a_queue_consumer_str
     call = await opened(nodes[0])
     for number in range(worker_stream.PUBLISHED_MAX + 1):
         await call.write(publish(number))
-    told = await result(call)
-    assert (told.correlation_id, told.error.reason) == (worker_stream.PUBLISHED_MAX, "OVERLOADED")
-    assert grpc_status.from_message(told.error).outcome is Outcome.NOT_APPLIED
+    response = await result(call)
+    assert (response.correlation_id, response.error.reason) == (worker_stream.PUBLISHED_MAX, "OVERLOADED")
+    assert grpc_status.from_message(response.error).outcome is Outcome.NOT_APPLIED
     await call.write(ack(1_000))
     assert (await result(call)).correlation_id == 1_000
     queues.let_go.set()
@@ -184,8 +184,8 @@ async def test_queue_consumer_stream_limits_the_bytes_of_pending_publishes(
     call = await opened(nodes[0])
     await call.write(publish(1, size=5_000))  # alone it may be larger
     await call.write(publish(2))
-    told = await result(call)
-    assert (told.correlation_id, told.error.reason) == (2, "OVERLOADED")
+    response = await result(call)
+    assert (response.correlation_id, response.error.reason) == (2, "OVERLOADED")
     queues.let_go.set()
     assert (await result(call)).correlation_id == 1
     await call.write(publish(3))

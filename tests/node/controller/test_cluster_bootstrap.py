@@ -61,7 +61,7 @@ def test_new_nodes_with_the_same_initial_config_all_bootstrap_the_same_cluster()
 
 
 @pytest.mark.parametrize(
-    "answers, said",
+    "answers, expected_text",
     [
         ({2: empty(2)}, "node 3 does not answer yet"),
         ({2: empty(2), 3: None}, "node 3 does not answer yet"),
@@ -70,9 +70,9 @@ def test_new_nodes_with_the_same_initial_config_all_bootstrap_the_same_cluster()
     ],
 )
 def test_bootstrap_waits_for_a_silent_or_misconfigured_voter(
-    answers: dict[int, peer_pb2.IdentifyResponse | None], said: str
+    answers: dict[int, peer_pb2.IdentifyResponse | None], expected_text: str
 ) -> None:
-    assert said in reason(decided(replica(1), answers))
+    assert expected_text in reason(decided(replica(1), answers))
 
 
 def test_starting_node_joins_an_existing_cluster_that_lists_its_disk_id_even_if_a_voter_is_down() -> None:
@@ -358,7 +358,7 @@ async def test_single_node_bootstraps_a_cluster() -> None:
 async def test_bootstrap_reports_each_reason_for_waiting_once(no_pauses: None) -> None:
     config = configuration()
     answers: dict[int, peer_pb2.IdentifyResponse] = {}
-    said: list[str] = []
+    reasons: list[str] = []
     rounds = 0
     inner = answering(answers)
 
@@ -374,5 +374,5 @@ async def test_bootstrap_reports_each_reason_for_waiting_once(no_pauses: None) -
         return await inner(host, port, request, timeout_s)
 
     store = MemoryStore(node=NodeId(1), store_id=StoreId(101))
-    await join(config.node(1), replica(1), store, identify, said.append)
-    assert [text[:6] for text in said] == ["node 2", "node 3"]
+    await join(config.node(1), replica(1), store, identify, reasons.append)
+    assert [text[:6] for text in reasons] == ["node 2", "node 3"]

@@ -96,9 +96,9 @@ def test_new_features_are_rejected_until_every_node_is_upgraded(old: set[int]) -
         cluster.group(OLD).status = ReplicaStatus.HALTED
         cluster.group(OLD).halt_reason = "an event without content"
         assert old_node.state().halted == (("the cluster's metadata", "an event without content"),)
-        told = [line for line in old_node.unready() if line.startswith(("cluster", "replicas: halted"))]
-        assert "upgrade it" in told[0]
-        assert "the cluster's metadata" in told[1]
+        reasons = [line for line in old_node.unready() if line.startswith(("cluster", "replicas: halted"))]
+        assert "upgrade it" in reasons[0]
+        assert "the cluster's metadata" in reasons[1]
         old.clear()
         cluster.restart(OLD)
         cluster.until(lambda: cluster.image(1).nodes[NodeId(OLD)].boot_count == cluster.process(OLD).info.boot)

@@ -50,9 +50,9 @@ def test_replica_move_adds_the_target_and_deletes_the_source(cluster: Nodes, whi
     assert not configuration.is_joint
     assert not configuration.learners
     cluster.until(lambda: cluster.node_core(source).replicas.group(group) is None)
-    told = cluster.node_core(source).replicas.leader_of(group)
-    assert told is not None, "calls for the group still come here"
-    assert told[0] == new
+    known_leader = cluster.node_core(source).replicas.leader_of(group)
+    assert known_leader is not None, "calls for the group still come here"
+    assert known_leader[0] == new
     cluster.restart(target)
     cluster.until(
         lambda: cluster.nodes[target].node_core is not None and cluster.group(target, group).node.leader is not None

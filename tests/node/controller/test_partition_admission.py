@@ -55,9 +55,9 @@ def test_topic_creation_is_rejected_if_it_would_overload_a_busy_node(
     if not is_refused:
         assert made.expect(decided, before) is decided
         return
-    with pytest.raises(PreconditionFailed, match=rf"node 2 is busy.*{late_ms / 1000:.1f} s with {present}") as told:
+    with pytest.raises(PreconditionFailed, match=rf"node 2 is busy.*{late_ms / 1000:.1f} s with {present}") as caught:
         made.expect(decided, before)
-    assert told.value.field == "partitions"
+    assert caught.value.field == "partitions"
 
 
 def within(seconds: float, work: Callable[[float], Awaitable[None]]) -> Awaitable[None]:

@@ -304,11 +304,11 @@ def test_open_transaction_can_be_listed_aborted_and_described(cluster: Cluster) 
     request = transactions_pb2.AbortTransactionRequest(id="billing")
     assert cluster.call("Transactions.AbortTransaction", request, transactions_pb2.AbortTransactionResponse).was_open
     cluster.pass_time(SETTLES_S)
-    told = cluster.call(
+    response = cluster.call(
         "Transactions.DescribeTransaction", transactions_pb2.DescribeTransactionRequest(id="billing"),
         transactions_pb2.DescribeTransactionResponse,
     )  # fmt: skip
-    assert told.transaction.state == transactions_pb2.TRANSACTION_STATE_ABORTED
+    assert response.transaction.state == transactions_pb2.TRANSACTION_STATE_ABORTED
     assert cluster.read() == []
 
 

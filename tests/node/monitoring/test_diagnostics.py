@@ -128,8 +128,10 @@ def snapshot_with_node_view(**changes: object) -> Snapshot:
     seen = snapshot()
     assert seen.survey is not None
     views = {
-        node: replace(said, view=replace(said.view, **{"time_ms": NOW} | changes if node == 2 else {"time_ms": NOW}))
-        for node, said in seen.survey.views.items()
+        node: replace(
+            description, view=replace(description.view, **{"time_ms": NOW} | changes if node == 2 else {"time_ms": NOW})
+        )
+        for node, description in seen.survey.views.items()
     }
     return replace(seen, survey=replace(seen.survey, views=views))
 
@@ -143,13 +145,13 @@ def test_explain_node_and_explain_cluster_name_a_slow_disk_and_its_fsync_time() 
 
 
 @pytest.mark.parametrize(
-    ("time_ms", "said"),
+    ("time_ms", "expected_text"),
     [(NOW + 59_000, None), (NOW + 7 * 86_400_000, "node 2 is 7 days ahead"), (NOW - 300_000, "node 2 is 5 min behind")],
 )
-def test_explain_cluster_reports_clock_skew(time_ms: int, said: str | None) -> None:
+def test_explain_cluster_reports_clock_skew(time_ms: int, expected_text: str | None) -> None:
     found = diagnostics.explain_cluster(snapshot_with_node_view(time_ms=time_ms))
-    assert (found.level is Level.HEALTHY) == (said is None)
-    assert said is None or said in found.cause
+    assert (found.level is Level.HEALTHY) == (expected_text is None)
+    assert expected_text is None or expected_text in found.cause
 
 
 def test_explain_cluster_points_to_failed_nodes_and_partitions() -> None:

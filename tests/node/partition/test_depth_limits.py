@@ -150,8 +150,8 @@ def test_full_partition_raises_queue_full_with_the_exceeded_limit(overflow: Over
     assert refused.value.outcome is Outcome.NOT_APPLIED
     assert refused.value.retriable
     assert refused.value.retry_after_ms > 0
-    told = {"measure": "records", "depth": "11", "limit": "10", "overflow": overflow.name}
-    assert refused.value.metadata == told
+    expected = {"measure": "records", "depth": "11", "limit": "10", "overflow": overflow.name}
+    assert refused.value.metadata == expected
     assert full.overflows.refused == {(GROUP, overflow): 1}
     assert full.admit(batch(), log_start=1) is None
     assert full.admit(batch(3), log_start=3) is None
@@ -331,10 +331,10 @@ def test_uncommitted_records_count_toward_the_depth_limit(partition: Partition) 
 
 def test_full_partition_is_logged_once_with_its_topic_and_partition(partition: Partition) -> None:
     overflows = partition.host(partition.lead).backpressure.overflows
-    with capture_logs() as told:
+    with capture_logs() as logs:
         for _ in range(2):
             overflows.refuse(GROUP, Overflow.REJECT, 5)
-    assert [(line["topic"], line["partition"], line["group"]) for line in told] == [("orders", 0, GROUP)]
+    assert [(line["topic"], line["partition"], line["group"]) for line in logs] == [("orders", 0, GROUP)]
 
 
 def test_blocked_producers_are_admitted_in_fifo_order(partition: Partition) -> None:

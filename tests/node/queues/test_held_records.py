@@ -183,13 +183,13 @@ def test_retention_stops_at_an_unreadable_dead_letter_until_it_is_readable_again
     queue.park([b"0", b"1", b"2", b"3"])
     assert not queue.machine.queues.held.offsets, "there was no time for it"
     queue.damage(damaged)
-    told: list[dict[str, object]] = []
-    log = SimpleNamespace(warning=lambda event, **fields: told.append({"event": event, **fields}))
+    warnings: list[dict[str, object]] = []
+    log = SimpleNamespace(warning=lambda event, **fields: warnings.append({"event": event, **fields}))
     monkeypatch.setattr(maintenance, "_log", log)  # simulated nodes log nothing
     queue.pass_time(TRIMMED_S)
     assert list(queue.machine.queues.held.offsets) == [0, 1]
     assert queue.machine.log_start_offset == 2, "what could be held is trimmed, and no more"
-    assert {(one["group"], one["offset"], one["reason"]) for one in told} == {(GROUP, 2, "DATA_LOSS")}
+    assert {(one["group"], one["offset"], one["reason"]) for one in warnings} == {(GROUP, 2, "DATA_LOSS")}
     damaged.clear()
     queue.pass_time(TRIMMED_S)
     assert set(queue.machine.queues.held.offsets) >= {0, 1, 2}

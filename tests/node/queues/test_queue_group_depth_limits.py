@@ -87,9 +87,9 @@ class LimitedQueue(Queue):
 
     def listen(self) -> list[tuple[GroupId, Overflow, str, int, str]]:
         """Return a list that collects the leader's overflow events from now on."""
-        told: list[tuple[GroupId, Overflow, str, int, str]] = []
-        self.host(self.lead).backpressure.overflows.listen(lambda *event: told.append(event))
-        return told
+        events: list[tuple[GroupId, Overflow, str, int, str]] = []
+        self.host(self.lead).backpressure.overflows.listen(lambda *event: events.append(event))
+        return events
 
     def lost(self, number: int = 0) -> int:
         """Return the group's count of overflowed messages, which must be equal on all replicas."""
@@ -116,7 +116,7 @@ def test_produce_is_rejected_while_a_queue_group_is_at_its_depth_limit(limited: 
     limited.limit_to(DepthLimit(max_records=3))
     for count in (2, 1):
         limited.put(batch(count))
-    told = limited.listen()
+    events = limited.listen()
     with pytest.raises(
         QueueFull, match="with this batch queue group workers would have 4 records in its backlog"
     ) as refused:
@@ -125,7 +125,7 @@ def test_produce_is_rejected_while_a_queue_group_is_at_its_depth_limit(limited: 
     assert refused.value.metadata == expected
     assert refused.value.retry_after_ms > 0
     assert refused.value.outcome is Outcome.NOT_APPLIED
-    assert told == [(GROUP, Overflow.REJECT, "refused", 1, "workers")]
+    assert events == [(GROUP, Overflow.REJECT, "refused", 1, "workers")]
     assert limited.host(limited.lead).backpressure.overflows.refused == {(GROUP, Overflow.REJECT): 1}
     claims = limited.take(3)
     with pytest.raises(QueueFull):
@@ -138,11 +138,11 @@ def test_produce_is_rejected_while_a_queue_group_is_at_its_depth_limit(limited: 
 def test_full_queue_group_and_full_partition_each_get_their_own_log_message(limited: LimitedQueue) -> None:
     limited.limit_to(NO_LIMIT)
     overflows = limited.host(limited.lead).backpressure.overflows
-    with capture_logs() as told:
+    with capture_logs() as logs:
         for _ in range(2):
             overflows.refuse(GROUP, Overflow.REJECT, 1)
             overflows.passed_over(GROUP, Overflow.SAMPLE, "workers", 3)
-    assert [(line["event"], line["topic"], line.get("queue"), line["policy"], line["records"]) for line in told] == [
+    assert [(line["event"], line["topic"], line.get("queue"), line["policy"], line["records"]) for line in logs] == [
         ("partition is full", "orders", None, "reject", 1),
         ("queue group is full", "orders", "workers", "sample", 3),
     ]
@@ -226,16 +226,16 @@ def test_ack_and_publish_to_a_full_queue_succeeds_unless_it_publishes_more_than_
 @pytest.mark.parametrize("overflow", DROPPING)
 def test_queue_group_overflow_does_not_drop_messages_of_other_groups(limited: LimitedQueue, overflow: Overflow) -> None:
     limited.limit_to(DepthLimit(max_records=10, overflow=overflow))
-    told = limited.listen()
+    events = limited.listen()
     for _ in range(10):
         limited.put(batch(5))
     limited.pass_time(3)
     lost = limited.lost()
     assert 30 <= lost <= 40 if overflow is Overflow.SAMPLE else lost == 40
-    assert {(one, policy, what, queue) for one, policy, what, _, queue in told} == {
+    assert {(one, policy, what, queue) for one, policy, what, _, queue in events} == {
         (GROUP, overflow, "dropped", "workers")
     }
-    assert sum(records for _, _, _, records, _ in told) == lost
+    assert sum(records for _, _, _, records, _ in events) == lost
     offsets = [one.offset for one in limited.take(99)]
     assert len(offsets) == 50 - lost
     newest = 1 if overflow is Overflow.SAMPLE else 10

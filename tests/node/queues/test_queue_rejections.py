@@ -59,16 +59,16 @@ class TwoMessageQueue(Queue):
         return tokens_of(received)
 
     def rule(self, claims: list[DeliveryToken], verdict: SettleKind = SettleKind.ACK) -> list[Status]:
-        said: list[Status] = self.run_there(settle(self.queues, self.known, claims, verdict))
-        return said
+        statuses: list[Status] = self.run_there(settle(self.queues, self.known, claims, verdict))
+        return statuses
 
     def extend(self, claims: list[DeliveryToken]) -> list[Status]:
-        said, left_ms = self.run_there(
+        statuses, left_ms = self.run_there(
             ask(self.queues, self.known, lambda group: group.extend(ExtendRequest(claims, 60_000, LIMIT_MS)))
         )
-        assert (left_ms is not None) == (Status.OK in said)
+        assert (left_ms is not None) == (Status.OK in statuses)
         assert left_ms is None or 50_000 < left_ms <= 60_000
-        return list(said)
+        return list(statuses)
 
     def hand_over(self, claims: list[DeliveryToken]) -> Ack | list[int]:
         answer: Ack | list[int] = self.run_there(publish(self.queues, self.known, claims, request(batch(b"result"))))

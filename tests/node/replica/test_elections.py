@@ -156,15 +156,15 @@ def test_leader_deposed_right_after_its_election_fails_pending_proposals_and_rea
     assert world.run(5_000, lambda: bool(unnoticed()))
     (number,) = unnoticed()
     node, group = world.nodes[NodeId(number)], world.group(number)
-    told: list[object] = []
-    node.replicas.barriers.when_serving(group, told.append)
-    group.propose_command(Proposal(commands.VERSION, 0, commands.encode(commands.TickCommand())), told.append)
+    outcomes: list[object] = []
+    node.replicas.barriers.when_serving(group, outcomes.append)
+    group.propose_command(Proposal(commands.VERSION, 0, commands.encode(commands.TickCommand())), outcomes.append)
     other = next(node for node in world.nodes.values() if node.number != number)
     newer = Heartbeat(other.replica, node.replica, Term(group.node.term + 1), LogIndex(0))
     node.replicas.on_frame(other.info, Frame(messages=(GroupMessage(GROUP, newer),)))
     world.run(10)
-    assert [type(one) for one in told] == [LeadershipLost, bool]
-    assert told[1] is False
+    assert [type(one) for one in outcomes] == [LeadershipLost, bool]
+    assert outcomes[1] is False
 
 
 def set_preferred_leader(world: World, first: int, *others: int) -> None:

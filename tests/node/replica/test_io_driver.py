@@ -136,8 +136,8 @@ class FakeReplicas:
         self.told.append(what)
         self.heard.set()
 
-    async def until(self, *told: str) -> None:
-        while not set(told) <= set(self.told):
+    async def until(self, *events: str) -> None:
+        while not set(events) <= set(self.told):
             self.heard.clear()
             await self.heard.wait()
 

@@ -190,16 +190,16 @@ def test_removing_a_replica_ends_all_its_pending_calls(world: World) -> None:
     world.run(1_000)
     replicas = node(world, leader).replicas
     group = world.group(leader)
-    told: list[object] = []
+    outcomes: list[object] = []
     world.cut_off(leader)
     produced = world.produce(leader, b"a")
-    replicas.barriers.watch(group, group.machine.next_offset, told.append)
-    replicas.barriers.when_serving(group, told.append)
-    replicas.barriers.barrier(group, world.time.tick(), told.append)
+    replicas.barriers.watch(group, group.machine.next_offset, outcomes.append)
+    replicas.barriers.when_serving(group, outcomes.append)
+    replicas.barriers.barrier(group, world.time.tick(), outcomes.append)
     replicas.touch(GROUP)
     replicas.drop(GROUP)
     assert isinstance(produced[0], LeadershipLost)
-    assert told == [False, False, False]
+    assert outcomes == [False, False, False]
     world.run(100)
 
 

@@ -59,14 +59,14 @@ def test_resource_exhaustion_errors_are_classified_and_name_a_remedy(number: int
     of_rocksdb = RuntimeError(f"IO error: {os.strerror(number)}: While appending to file: /data/db/000004.log")
     for error in (of_rocksdb, OSError(number, os.strerror(number))):
         assert resource_exhaustion.is_shortage(error)
-        told = resource_exhaustion.storage_error("a write failed", error)
-        assert isinstance(told, StorageExhausted)
-        assert " free " in str(told) or " raise " in str(told)
+        storage_error = resource_exhaustion.storage_error("a write failed", error)
+        assert isinstance(storage_error, StorageExhausted)
+        assert " free " in str(storage_error) or " raise " in str(storage_error)
 
 
 def test_io_error_is_reported_as_a_storage_error() -> None:
-    told = resource_exhaustion.storage_error("a sync failed", OSError(errno.EIO, os.strerror(errno.EIO)))
-    assert isinstance(told, StorageError)
+    storage_error = resource_exhaustion.storage_error("a sync failed", OSError(errno.EIO, os.strerror(errno.EIO)))
+    assert isinstance(storage_error, StorageError)
 
 
 @pytest.mark.parametrize("lacks", ["blocks", "inodes"])

@@ -308,13 +308,13 @@ def test_everything_synced_survives_kill_9(path: Path, rounds: int) -> None:
     with subprocess.Popen([sys.executable, "-c", _WRITER, str(path)], stdout=subprocess.PIPE) as writer:
         assert writer.stdout is not None
         for _ in range(rounds):
-            told = int(writer.stdout.readline())
+            synced = int(writer.stdout.readline())
         writer.send_signal(signal.SIGKILL)
         for line in writer.stdout.read().split(b"\n")[:-1]:
-            told = int(line)
+            synced = int(line)
     store = RocksStore(path, node=NODE)
     entries = read_all(store)
-    assert len(entries) >= told >= rounds
+    assert len(entries) >= synced >= rounds
     assert [batch.index for batch in store.read_batches(GENERATION, Offset(0), Offset(1 << 40), EVERYTHING)] == [
         entry.index for entry in entries
     ]

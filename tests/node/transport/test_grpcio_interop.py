@@ -160,8 +160,8 @@ async def test_grpcio_client_reads_our_error_status_and_can_cancel_a_call():
         stub = peer_pb2_grpc.PeerStub(channel)
         with pytest.raises(aio.AioRpcError) as raised:
             await stub.Forward(request(b"refuse"))
-        told = grpc_status.decode(raised.value.code().name, raised.value.details(), raised.value.trailing_metadata())
-        assert grpc_status.encode(told) == grpc_status.encode(REJECTION)
+        error = grpc_status.decode(raised.value.code().name, raised.value.details(), raised.value.trailing_metadata())
+        assert grpc_status.encode(error) == grpc_status.encode(REJECTION)
         call = stub.Forward(request(b"hang"))
         await hangs.wait()
         call.cancel()

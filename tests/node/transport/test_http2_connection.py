@@ -42,7 +42,7 @@ async def test_http2_messages_survive_window_changes_and_split_reads(seed):
     sizes = (0, 1, 4, 5, 300, 16_384, 40_000)
     unsent = {n: b"".join(framed(rng.randbytes(rng.choice(sizes))) for _ in range(4)) for n in (1, 3, 5)}
     expected = dict(unsent)
-    got = dict.fromkeys(unsent, b"")
+    received = dict.fromkeys(unsent, b"")
     ended = set()
     for number in unsent:
         judge.send_headers(number, [*REQUEST, ("long", "x" * rng.randrange(9_000))])
@@ -64,7 +64,7 @@ async def test_http2_messages_survive_window_changes_and_split_reads(seed):
         wire.feed(judge.data_to_send(), rng)
         for event in judge.receive_data(wire.take()):
             if isinstance(event, events.DataReceived):
-                got[event.stream_id] += event.data
+                received[event.stream_id] += event.data
                 judge.increment_flow_control_window(event.flow_controlled_length)
                 if judge.streams.get(event.stream_id) is not None and judge.streams[event.stream_id].open:
                     judge.increment_flow_control_window(event.flow_controlled_length, event.stream_id)
@@ -73,7 +73,7 @@ async def test_http2_messages_survive_window_changes_and_split_reads(seed):
                 ended.add(event.stream_id)
         if len(ended) == len(expected):
             break
-    assert (got, ended, wire.connection.reason) == (expected, set(expected), "")
+    assert (received, ended, wire.connection.reason) == (expected, set(expected), "")
     assert not wire.connection.calls
     assert not wire.connection.waiting
     wire.connection.close("done")
@@ -88,7 +88,7 @@ async def test_http2_client_calls_are_accepted_by_a_strict_server():
     call = OutboundCall(wire.connection, "/a/B")
     call.send(message)
     call.end()
-    got = b""
+    received = b""
     seen = []
     while not any(isinstance(event, events.StreamEnded) for event in seen):
         news = judge.receive_data(wire.take())
@@ -96,14 +96,14 @@ async def test_http2_client_calls_are_accepted_by_a_strict_server():
         seen += news
         for event in news:
             if isinstance(event, events.DataReceived):
-                got += event.data
+                received += event.data
                 judge.acknowledge_received_data(event.flow_controlled_length, 1)
         wire.connection.data_received(judge.data_to_send())
     judge.send_headers(1, [(":status", "200")])
     judge.send_data(1, framed(b"answer"))
     judge.send_headers(1, [("grpc-status", "0")], end_stream=True)
     wire.connection.data_received(judge.data_to_send())
-    assert (got, await call.answer(), await call.answer()) == (framed(message), b"answer", None)
+    assert (received, await call.answer(), await call.answer()) == (framed(message), b"answer", None)
     assert wire.take() == b"", "a call that both sides have ended needs no reset"
     wire.connection.close("done")
 

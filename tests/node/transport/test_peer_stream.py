@@ -160,9 +160,9 @@ async def test_refused_peer_stream_logs_the_peers_status(link: Link) -> None:
     """It must not be logged as a call that this side cancelled."""
     with capture_logs() as logs:
         link.one.transport.set_peers({NodeId(3): ("127.0.0.1", link.relay.port)})  # it is node 2 that answers there
-        said = await wait_for_log(logs, node=3)
-    assert said["event"] == "peer stream refused"
-    assert "FAILED_PRECONDITION" in said["reason"]
+        log_line = await wait_for_log(logs, node=3)
+    assert log_line["event"] == "peer stream refused"
+    assert "FAILED_PRECONDITION" in log_line["reason"]
 
 
 async def test_peer_is_not_reported_lost_if_the_redial_succeeds(link: Link) -> None:

@@ -123,8 +123,8 @@ def test_dead_lettering_updates_x_death_and_removes_the_expiration() -> None:
     for _ in range(2):
         letter, _ = dead_letter_envelope(letter, "work", "rejected", "retry", None)
         letter, _ = dead_letter_envelope(letter, "wait", "expired", "shop", "again")
-    told = [(one["queue"], one["reason"], one["count"]) for one in letter.headers["x-death"]]
-    assert told == [("wait", "expired", 2), ("work", "rejected", 2)]
+    deaths = [(one["queue"], one["reason"], one["count"]) for one in letter.headers["x-death"]]
+    assert deaths == [("wait", "expired", 2), ("work", "rejected", 2)]
     assert letter.headers["x-death"][1]["original-expiration"] == "50"
     assert (letter.headers["x-first-death-queue"], letter.headers["x-last-death-queue"]) == ("work", "wait")
     assert (letter.exchange, letter.key, letter.ttl_ms) == ("shop", "again", None)

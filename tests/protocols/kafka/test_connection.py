@@ -246,10 +246,10 @@ async def test_sasl_handshake_v0_accepts_raw_tokens_and_logs_no_secrets() -> Non
     """After this handshake, clients send raw SASL messages. None is logged, even if it is mistaken for a request."""
     async with secured_node() as (node, _):
         logins = SaslHandlers(AsyncMock(), node.calls.authenticator)
-        said: list[bytes] = []
+        auth_messages: list[bytes] = []
 
         async def authenticate(request: SimpleNamespace, version: int, session: Session) -> Mapping[str, Any]:
-            said.append(request.auth_bytes)
+            auth_messages.append(request.auth_bytes)
             return await logins.sasl_authenticate(request, version, session)
 
         handlers = {ApiKey.SASL_HANDSHAKE: logins.sasl_handshake, ApiKey.SASL_AUTHENTICATE: authenticate}
@@ -264,7 +264,7 @@ async def test_sasl_handshake_v0_accepts_raw_tokens_and_logs_no_secrets() -> Non
             async with listening(node, handlers) as (reader, writer):
                 writer.write(framed(b"\0\0\0\0\0\0swordfish\0\0\0"))
                 assert await reader.read() == b""
-    assert said == [b"n,,n=ann,r=half", b"\0ann\0swordfish"]
+    assert auth_messages == [b"n,,n=ann,r=half", b"\0ann\0swordfish"]
     assert len(logged) == 2
     assert "sword" not in str(logged)
 

@@ -17,9 +17,9 @@ Json = dict[str, Any]
 
 
 class Refused(Exception):
-    def __init__(self, status: int, said: Json) -> None:
-        super().__init__(status, said)
-        self.status, self.name, self.text = status, said["__type"].partition("#")[2], said["message"]
+    def __init__(self, status: int, document: Json) -> None:
+        super().__init__(status, document)
+        self.status, self.name, self.text = status, document["__type"].partition("#")[2], document["message"]
 
 
 def arn(queue: str) -> str:
@@ -42,10 +42,10 @@ class SqsJsonClient:
         async with self.session.post(
             "/", data=io.BytesIO(body), headers={"X-Amz-Target": f"AmazonSQS.{operation}"}
         ) as answer:
-            said: Json = json.loads(await answer.read())
+            document: Json = json.loads(await answer.read())
         if answer.status != 200:
-            raise Refused(answer.status, said)
-        return said
+            raise Refused(answer.status, document)
+        return document
 
     async def ask(self, operation: str, queue: str = "", **parameters: Any) -> Json:
         return await self.post(operation, json.dumps({"QueueUrl": queue, **parameters}).encode())
@@ -68,15 +68,15 @@ class SqsJsonClient:
         sent = []
         for first in range(0, len(bodies), 10):
             batch = entries([{"MessageBody": body, **more} for body in bodies[first : first + 10]])
-            said = await self.ask("SendMessageBatch", queue, Entries=batch)
-            assert not said["Failed"]
-            sent += said["Successful"]
+            document = await self.ask("SendMessageBatch", queue, Entries=batch)
+            assert not document["Failed"]
+            sent += document["Successful"]
         return sent
 
     async def receive(self, queue: str, most: int = 10, wait: int = 0, **more: Any) -> list[Json]:
         asked = {"MessageAttributeNames": ["All"], "AttributeNames": ["All"], **more}
-        said = await self.ask("ReceiveMessage", queue, MaxNumberOfMessages=most, WaitTimeSeconds=wait, **asked)
-        return list(said.get("Messages", ()))
+        document = await self.ask("ReceiveMessage", queue, MaxNumberOfMessages=most, WaitTimeSeconds=wait, **asked)
+        return list(document.get("Messages", ()))
 
     async def delete(self, queue: str, message: Json) -> None:
         await self.ask("DeleteMessage", queue, ReceiptHandle=message["ReceiptHandle"])

@@ -77,10 +77,10 @@ def test_invalid_or_unsupported_sqs_attribute_is_rejected_by_name(name: str, val
 @given(st.sampled_from(sorted(attributes.NAMES)), WORDS | ANY_JSON.map(json.dumps), st.booleans())
 def test_returned_sqs_attributes_can_be_set_again(name: str, value: str, is_fifo: bool) -> None:
     try:
-        told = with_attributes({name: value}, is_fifo=is_fifo)
+        returned = with_attributes({name: value}, is_fifo=is_fifo)
     except SqsError:
         return
-    assert with_attributes(told, is_fifo=is_fifo) == told
+    assert with_attributes(returned, is_fifo=is_fifo) == returned
 
 
 def test_sqs_delay_seconds_set_before_an_upgrade_is_kept_and_moves_to_the_new_format_when_set_again() -> None:
@@ -148,8 +148,8 @@ HEADER_NAMES = st.sampled_from(
 @given(st.lists(st.tuples(HEADER_NAMES, st.binary(max_size=4) | ANY_JSON.map(lambda one: json.dumps(one).encode()))))
 def test_record_with_any_headers_is_a_valid_sqs_message_with_a_stable_id(headers: list[tuple[str, bytes]]) -> None:
     record = types_pb2.Record(headers=[types_pb2.Header(name=name, value=value) for name, value in headers])
-    told = record_mapping.attributes_as_json(found := attributes_in(record))
-    assert record_mapping.attributes_of({"MessageAttributes": told}) == found
+    returned = record_mapping.attributes_as_json(found := attributes_in(record))
+    assert record_mapping.attributes_of({"MessageAttributes": returned}) == found
     system = record_mapping.system_headers(record, NO_SEALS, 0)
     known_by = record_mapping.message_id(record, system, b"here", 0, 7)
     copy = record_mapping.moved(record, system, known_by, NO_SEALS)

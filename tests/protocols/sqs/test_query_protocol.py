@@ -100,8 +100,8 @@ def test_any_text_survives_xml_encoding(text: str) -> None:
 
 def test_sqs_xml_responses_use_the_query_protocols_batch_element_names_and_error_codes() -> None:
     result = {"Successful": [{"Id": "a"}, {"Id": "b"}], "Failed": [{"Id": "c", "SenderFault": True}]}
-    told = parsed(query_protocol.answer(query_protocol.SQS, "SendMessageBatch", result, "1"))[0]
-    assert [one.tag for one in told] == ["SendMessageBatchResultEntry"] * 2 + ["BatchResultErrorEntry"]
-    assert told[2].findtext("SenderFault") == "true"
+    element = parsed(query_protocol.answer(query_protocol.SQS, "SendMessageBatch", result, "1"))[0]
+    assert [one.tag for one in element] == ["SendMessageBatchResultEntry"] * 2 + ["BatchResultErrorEntry"]
+    assert element[2].findtext("SenderFault") == "true"
     error = parsed(query_protocol.error(query_protocol.SQS, no_such_queue(), "1"))
     assert [one.text for one in error[0]][:2] == ["Sender", "AWS.SimpleQueueService.NonExistentQueue"]

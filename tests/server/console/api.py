@@ -44,8 +44,10 @@ class Api:
     async def park(self, topic: str, group: str, reason: str, error: str, count: int = 1) -> None:
         """Dead-letter the next `count` messages."""
         while count:
-            got = await self("Queue.Receive", topic=topic, group=group, maxMessages=count, maxWait="30s", worker="w-7")
-            tokens = [message["token"] for message in got["messages"]]
+            response = await self(
+                "Queue.Receive", topic=topic, group=group, maxMessages=count, maxWait="30s", worker="w-7"
+            )
+            tokens = [message["token"] for message in response["messages"]]
             await self("Queue.Park", topic=topic, group=group, tokens=tokens, reason=reason, error=error)
             count -= len(tokens)
 

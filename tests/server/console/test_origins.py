@@ -48,5 +48,5 @@ async def rejection_text(host: str, headers: dict[str, str]) -> str:
     ],
 )
 async def test_console_api_rejects_foreign_origins_and_hosts(host: str, headers: dict[str, str], refused: str) -> None:
-    said = await rejection_text(host, headers)
-    assert refused in said if refused else not said
+    text = await rejection_text(host, headers)
+    assert refused in text if refused else not text

@@ -36,10 +36,10 @@ class Visitor:
     async def confirm(self, name: str) -> str:
         """Accept the open confirmation, and return its text."""
         question = self.page.get_by_role("group", name=name, exact=True)
-        said = await question.inner_text()
+        text = await question.inner_text()
         await self.click(question.get_by_role("button", name=name, exact=True))
         await question.wait_for(state="detached")
-        return said
+        return text
 
     async def do(self, name: str, within: Locator | None = None) -> str:
         """Start an action and confirm it, which takes two clicks."""

@@ -13,7 +13,7 @@ WELL = NodeState(disk_open=True, formed=True, replicas_open=True, controller=2, 
 
 
 def reasons(state: NodeState) -> list[str]:
-    return [f"{name}: {said}" for name, well, said in ready(state).findings if not well]
+    return [f"{name}: {text}" for name, well, text in ready(state).findings if not well]
 
 
 def test_healthy_node_passes_liveness_and_readiness_and_lists_each_check_as_ok() -> None:

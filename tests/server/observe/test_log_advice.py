@@ -32,8 +32,8 @@ def failures() -> Iterator[tuple[str, str]]:
 
 
 def _is_failure(call: ast.Attribute) -> bool:
-    told = isinstance(call.value, ast.Name) and call.value.id in ("_log", "log")
-    return told and call.attr in ("warning", "error", "critical", "exception")
+    is_logger = isinstance(call.value, ast.Name) and call.value.id in ("_log", "log")
+    return is_logger and call.attr in ("warning", "error", "critical", "exception")
 
 
 def test_every_warning_and_error_log_event_has_troubleshooting_advice_for_operators() -> None:

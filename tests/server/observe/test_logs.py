@@ -192,8 +192,8 @@ print("afterwards", file=sys.stderr)
 def test_all_python_output_is_logged_with_the_node_id() -> None:
     done = subprocess.run([sys.executable, "-c", PROGRAM], capture_output=True, text=True, check=True)
     lines = done.stderr.splitlines()
-    said = [line.partition(" ")[2] for line in lines if line.startswith("timestamp=")]
-    assert said[:8] == [
+    messages = [line.partition(" ")[2] for line in lines if line.startswith("timestamp=")]
+    assert messages[:8] == [
         "level='info' node=3 event='said' topic='orders' partition=1 group=5 term=4 other=6",
         "level='warning' node=3 event='of another' peer=7",
         "level='info' node=3 event='of a topic that was deleted' topic='orders' partition=1 group=5",
@@ -201,13 +201,13 @@ def test_all_python_output_is_logged_with_the_node_id() -> None:
         "level='info' node=3 event='of the metadata' topic='(controller)' group=0",
         f"level='error' node=3 event='quorum lost' away=[1] advice={ADVICE['quorum lost']!r}",
         "level='error' node=3 event='said by a library' logger='asyncio'",
-        said[7],
+        messages[7],
     ]
-    assert said[7].startswith("level='error' node=3 event='failed' exception='Traceback")
-    assert "ValueError: oh" in said[7]
-    assert "level='error' node=3 event='ZeroDivisionError: division by zero' logger='stderr'" in said
-    assert said[-1] == "level='error' node=3 event='half a line' logger='stderr'"
-    assert len(said) == len(lines) - 1, "each line can be parsed"
+    assert messages[7].startswith("level='error' node=3 event='failed' exception='Traceback")
+    assert "ValueError: oh" in messages[7]
+    assert "level='error' node=3 event='ZeroDivisionError: division by zero' logger='stderr'" in messages
+    assert messages[-1] == "level='error' node=3 event='half a line' logger='stderr'"
+    assert len(messages) == len(lines) - 1, "each line can be parsed"
     assert lines[-1] == "afterwards"
     assert done.stdout == ""
 

@@ -20,6 +20,6 @@ def checkout(name: str, directory: Path) -> Path:
     return shutil.copytree(source, directory / name, ignore=shutil.ignore_patterns(".git"))
 
 
-def passed(said: str) -> int:
-    print(said[-200:])
-    return int(re.findall(r"(\d+) passed", said)[-1])
+def passed(output: str) -> int:
+    print(output[-200:])
+    return int(re.findall(r"(\d+) passed", output)[-1])

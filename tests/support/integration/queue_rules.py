@@ -71,8 +71,8 @@ async def alter(client: Client, name: str, **settings: Any) -> None:
     altered = await client.queues.set_group(name, GROUP, QueueSettings(**{"lease_ms": LONG_MS, **settings}))
 
     async def heard() -> bool:
-        told, _ = await client.queues.describe_group(name, GROUP)
-        return told.version >= altered.version
+        description, _ = await client.queues.describe_group(name, GROUP)
+        return description.version >= altered.version
 
     await until(heard)
 

@@ -35,9 +35,9 @@ def test_chaos_check_exits_with_1_and_evidence_on_a_violation(tmp_path: Path) ->
         build(), ["chaos", "check", str(write_run_directory(tmp_path, *good(), final(99, offset=7))), "--json"]
     )
     assert done.exit_code == 1
-    told = json.loads(done.stdout)
-    assert told["level"] == "FAIL"
-    assert "no-phantom: records/0 offset 7: value 99 was never sent" in told["reasons"]
+    report = json.loads(done.stdout)
+    assert report["level"] == "FAIL"
+    assert "no-phantom: records/0 offset 7: value 99 was never sent" in report["reasons"]
 
 
 def test_chaos_check_exits_with_5_if_a_fault_did_not_fire(tmp_path: Path) -> None:

@@ -39,10 +39,10 @@ def test_chaos_report_gives_the_time_until_p99_latency_recovered_after_a_fault()
             acknowledged(14, 400, 50, 2001),
         )
     )
-    told = verdict.latencies(events)
-    assert (told["p99_before_ms"], told["p99_at_the_end_ms"]) == (30.0, 50.0)
+    figures = verdict.latencies(events)
+    assert (figures["p99_before_ms"], figures["p99_at_the_end_ms"]) == (30.0, 50.0)
     # 900 ms is too slow, 50 ms is not: from a window in which there are none of the slow ones any more.
-    assert told["p99_back_after_s"] == 4.5
+    assert figures["p99_back_after_s"] == 4.5
 
 
 def test_chaos_report_gives_no_recovery_time_if_p99_latency_stays_high() -> None:
@@ -52,8 +52,8 @@ def test_chaos_report_gives_no_recovery_time_if_p99_latency_stays_high() -> None
 
 def test_one_stall_before_the_faults_does_not_raise_the_latency_that_counts_as_recovered():
     before = acknowledged(1, 1900, 30, 1), acknowledged(10, 100, 2000, 3001)
-    told = verdict.latencies(of(history(*before, fault(20 * SECOND, 22 * SECOND), acknowledged(23, 300, 900, 4001))))
-    assert (told["p99_before_ms"], told["p99_limit_ms"], told["p99_back_after_s"]) == (30, 500, None)
+    figures = verdict.latencies(of(history(*before, fault(20 * SECOND, 22 * SECOND), acknowledged(23, 300, 900, 4001))))
+    assert (figures["p99_before_ms"], figures["p99_limit_ms"], figures["p99_back_after_s"]) == (30, 500, None)
 
 
 @pytest.mark.parametrize(("next_fault_s", "normal_ms"), [(20, 30), (11, 900), (9, 900)])

@@ -28,18 +28,18 @@ def test_empty_chart_bucket_has_no_percentile() -> None:
 
 
 def test_chaos_chart_ends_a_leadership_bar_when_the_node_last_reported_being_leader() -> None:
-    said = [*observe(1, 10, term=3), *observe(1, 500, term=3), {"t": 900, "f": "observe", "node": 1, "leads": {}}]
-    assert charts.leadership(of(said)) == {P: [Span(10, 500, 1, 3)]}
+    events = [*observe(1, 10, term=3), *observe(1, 500, term=3), {"t": 900, "f": "observe", "node": 1, "leads": {}}]
+    assert charts.leadership(of(events)) == {P: [Span(10, 500, 1, 3)]}
 
 
 def test_chaos_chart_ignores_a_stale_leaders_reports_once_a_later_term_has_a_leader() -> None:
-    said = [*observe(1, 10, term=3), *observe(2, 500, term=4), *observe(1, 600, term=3), *observe(2, 700, term=4)]
-    assert charts.leadership(of(said)) == {P: [Span(10, 10, 1, 3), Span(500, 700, 2, 4)]}
+    events = [*observe(1, 10, term=3), *observe(2, 500, term=4), *observe(1, 600, term=3), *observe(2, 700, term=4)]
+    assert charts.leadership(of(events)) == {P: [Span(10, 10, 1, 3), Span(500, 700, 2, 4)]}
 
 
 def test_chaos_chart_splits_a_leadership_bar_while_the_leader_does_not_respond() -> None:
-    said = [*observe(1, 10, term=3), *observe(1, 5_000_000, term=3)]
-    assert charts.leadership(of(said)) == {P: [Span(10, 10, 1, 3), Span(5_000_000, 5_000_000, 1, 3)]}
+    events = [*observe(1, 10, term=3), *observe(1, 5_000_000, term=3)]
+    assert charts.leadership(of(events)) == {P: [Span(10, 10, 1, 3), Span(5_000_000, 5_000_000, 1, 3)]}
 
 
 def test_chaos_chart_marks_a_gap_as_an_unresponsive_leader_only_within_one_raft_term() -> None:

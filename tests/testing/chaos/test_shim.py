@@ -23,20 +23,20 @@ def cells(library: Path, tmp_path: Path) -> Shim:
 
 
 def test_ld_preload_fault_injector_injects_no_fault_by_default(cells: Shim) -> None:
-    told = run_with(cells, "import os, time; os.fsync(os.open('.', os.O_RDONLY)); print(time.time())")
+    output = run_with(cells, "import os, time; os.fsync(os.open('.', os.O_RDONLY)); print(time.time())")
     clock = subprocess.run(["date", "+%s"], capture_output=True, text=True, check=True).stdout
-    assert abs(float(told) - float(clock)) < 600
+    assert abs(float(output) - float(clock)) < 600
     assert [cells[i] for i in (shim.FAILED, shim.SLOWED, shim.CHANGED)] == [0, 0, 0]
 
 
 def test_ld_preload_fault_injector_fails_the_configured_number_of_fsyncs(cells: Shim) -> None:
     cells[shim.FAIL_SYNCS] = 2
-    told = run_with(
+    output = run_with(
         cells,
         "import os\nf = os.open('.', os.O_RDONLY)\nfor sync in (os.fsync, os.fdatasync, os.fsync):\n"
         " try:\n  sync(f)\n  print('ok')\n except OSError as e:\n  print(e.errno)",
     )
-    assert told.split() == ["5", "5", "ok"]
+    assert output.split() == ["5", "5", "ok"]
     assert cells[shim.FAILED] == 2
 
 
@@ -129,6 +129,6 @@ def test_ld_preload_fault_injector_changes_the_rate_of_the_monotonic_clock(
         "r1 = raw(); a = time.monotonic(); r2 = raw()\nwhile raw() < r2 + 0.05: pass\n"
         "r3 = raw(); b = time.monotonic(); r4 = raw()\nprint(b - a, r3 - r2, r4 - r1)"
     )
-    told, least, most = map(float, run_with(cells, code).split())
-    assert 0.98 * rate * least <= told <= 1.02 * rate * most
+    elapsed, least, most = map(float, run_with(cells, code).split())
+    assert 0.98 * rate * least <= elapsed <= 1.02 * rate * most
     assert cells[shim.RATED] > 0

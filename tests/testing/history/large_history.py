@@ -52,7 +52,7 @@ def history(records: int) -> Iterator[Event]:
         yield {"t": 0, "f": "client", "client": f"producer-{producer}", "idempotent": True}
     ends = [0] * PARTITIONS
     unread: list[list[int]] = [[] for _ in range(PARTITIONS)]
-    told: list[list[int]] = [[] for _ in range(PARTITIONS)]
+    acknowledged: list[list[int]] = [[] for _ in range(PARTITIONS)]
     now = 0
     for value in range(1, records + 1):
         now = value * STEP_US
@@ -64,14 +64,14 @@ def history(records: int) -> Iterator[Event]:
         yield {"t": now + 9, "f": "send", "type": "ok", "op": value, "offset": ends[partition], "epoch": 1}
         ends[partition] += 1
         unread[partition].append(value)
-        told[partition].append(value)
+        acknowledged[partition].append(value)
         if len(unread[partition]) == POLLED_TOGETHER:
             yield from _polls(now + 20, partition, ends[partition], unread)
         if value % 500 == 0:
             yield from _periodic_events(now + 30, value, ends)
     for partition in range(PARTITIONS):
         yield from _polls(now + 40, partition, ends[partition], unread)
-    yield from _last(now + 1_000_000, ends, told)
+    yield from _last(now + 1_000_000, ends, acknowledged)
 
 
 def _polls(now: int, partition: int, end: int, unread: list[list[int]]) -> Iterator[Event]:
@@ -108,12 +108,12 @@ def _metadata(now: int, node: int, *, last: bool) -> Event:
     }  # fmt: skip
 
 
-def _last(now: int, ends: list[int], told: list[list[int]]) -> Iterator[Event]:
+def _last(now: int, ends: list[int], acknowledged: list[list[int]]) -> Iterator[Event]:
     for partition, end in enumerate(ends):
         name = f"records/{partition}"
         yield {"t": now, "f": "end", "partition": name, "start": 0, "high_watermark": end}
         for begin in range(0, end, POLLED_TOGETHER):
-            values = told[partition][begin : begin + POLLED_TOGETHER]
+            values = acknowledged[partition][begin : begin + POLLED_TOGETHER]
             yield {"t": now, "f": "final", "partition": name, "offset": begin, "epoch": 1, "values": values}
         for node in range(1, NODES + 1):
             yield {"t": now, "f": "replica", "node": node, "partition": name, "index": end, "chain": "ab", "end": end}

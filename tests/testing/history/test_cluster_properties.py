@@ -24,11 +24,11 @@ def test_delivery_check_flags_a_record_skipped_across_a_consumer_restart() -> No
     assert run("delivered", poll(0, 10, t=5), poll(2, 12, t=6, session=2), final(10, 11, 12)).count == 1
 
 
-@pytest.mark.parametrize(("told", "violations"), [("OFFSET_OUT_OF_RANGE", 0), ("records", 1), ("NOT_READY", 1)])
+@pytest.mark.parametrize(("reported", "violations"), [("OFFSET_OUT_OF_RANGE", 0), ("records", 1), ("NOT_READY", 1)])
 def test_history_check_flags_a_fetch_below_the_log_start_that_did_not_get_offset_out_of_range(
-    told: str, violations: int
+    reported: str, violations: int
 ) -> None:
-    below = [{"t": 5, "f": "below", "partition": "records/0", "offset": 4, "start": 5, "told": told}]
+    below = [{"t": 5, "f": "below", "partition": "records/0", "offset": 4, "start": 5, "told": reported}]
     found = run("log-start", below)
     assert (found.examined, found.count) == (1, violations)
 
@@ -161,4 +161,4 @@ def test_liveness_check_flags_latency_that_stays_high_after_a_fault(
     leads = [observe(1, t * SECOND, term=1) for t in range(until_s)]
     found = run("liveness", fault(6 * SECOND, 8 * SECOND), *sends, *stalls, *leads)
     assert (found.examined - 2, found.count, len(found.unclear)) == judged
-    assert all("p99 latency" in said for said in (*found.violations, *found.unclear))
+    assert all("p99 latency" in text for text in (*found.violations, *found.unclear))

@@ -51,8 +51,8 @@ def test_history_loader_merges_worker_files_in_time_order(tmp_path: Path) -> Non
         workers = [Recorder.of_worker(beside(file, f"worker.{life}"), recorder.began_ns, life << 40) for life in (1, 2)]
         with workers[0], workers[1]:
             for offset in range(4):
-                worker, said = workers[offset % 2], {"queue": "q", "partition": P, "offset": offset, "lease": offset}
-                op = worker.invoke("verdict", **said, verdict="ack")
+                worker, fields = workers[offset % 2], {"queue": "q", "partition": P, "offset": offset, "lease": offset}
+                op = worker.invoke("verdict", **fields, verdict="ack")
                 worker.settle("verdict", op, "ok")
                 time.sleep(0.000_01)
             parts = [beside(file, f"worker.{life}").read_text() for life in (1, 2)]

@@ -302,7 +302,7 @@ def test_topic_check_flags_each_listing_that_misses_a_repeatedly_recreated_topic
     changes = [topic(n, ("create", "delete")[n % 2], "x", t=n * late, until=n * late + 1) for n in range(6)]
     missing = [topic(10 + n, "list", "", t=n * late + late - 5, until=n * late + late - 4) for n in range(6)]
     found = run("topics", *changes, *missing)
-    assert [said.partition(", was")[0] for said in found.violations] == [
+    assert [violation.partition(", was")[0] for violation in found.violations] == [
         f"topic x, created at {at}.000 s" for at in (0, 4, 8)
     ]
 

@@ -84,13 +84,13 @@ def test_queue_loss_check_flags_a_message_that_vanished() -> None:
 
 
 def test_queue_history_check_flags_a_message_as_lost_if_it_is_gone_although_its_ack_failed() -> None:
-    told = deliver(0, 1, t=10), say(2, "ack", 0, 1, t=11, until=12, outcome="fail", error="LEASE_EXPIRED")
-    assert violations("queue-no-vanish", STORED, queue(), *told, final(10), counts(done=1, acked=1)) == 1
+    events = deliver(0, 1, t=10), say(2, "ack", 0, 1, t=11, until=12, outcome="fail", error="LEASE_EXPIRED")
+    assert violations("queue-no-vanish", STORED, queue(), *events, final(10), counts(done=1, acked=1)) == 1
 
 
 def test_queue_loss_check_accepts_an_ack_with_an_unknown_outcome() -> None:
-    told = deliver(0, 1, t=10), say(2, "ack", 0, 1, t=11, until=12, outcome="info")
-    assert violations("queue-no-vanish", STORED, queue(), *told, final(10), counts(done=1, acked=1)) == 0
+    events = deliver(0, 1, t=10), say(2, "ack", 0, 1, t=11, until=12, outcome="info")
+    assert violations("queue-no-vanish", STORED, queue(), *events, final(10), counts(done=1, acked=1)) == 0
 
 
 def test_queue_loss_check_is_inconclusive_with_pending_messages() -> None:
@@ -144,8 +144,8 @@ def test_queue_history_check_flags_a_message_dead_lettered_before_its_attempts_r
 
 
 def test_queue_history_check_flags_a_broker_that_reports_attempts_exhausted_too_early() -> None:
-    told = deliver(0, 1, t=10), say(2, "retry", 0, 1, t=11, until=12, at_end=True)
-    assert violations("queue-attempts", queue(), *told, counts(done=0, acked=0, retried=1)) == 1
+    events = deliver(0, 1, t=10), say(2, "retry", 0, 1, t=11, until=12, at_end=True)
+    assert violations("queue-attempts", queue(), *events, counts(done=0, acked=0, retried=1)) == 1
 
 
 def test_lease_check_flags_overlapping_leases() -> None:
@@ -191,14 +191,14 @@ def test_queue_counts_check_flags_more_acks_than_were_sent() -> None:
 
 
 def test_queue_counts_check_flags_fewer_retries_than_were_accepted() -> None:
-    told = say(2, "retry", 0, 1, t=11, until=12)
-    assert violations("queue-counts", queue(), told, final(10), counts(done=1, acked=0, retried=0)) == 1
+    settlement = say(2, "retry", 0, 1, t=11, until=12)
+    assert violations("queue-counts", queue(), settlement, final(10), counts(done=1, acked=0, retried=0)) == 1
 
 
 def test_queue_history_check_lets_the_ack_counter_include_or_omit_an_ack_with_an_unknown_outcome() -> None:
-    told = say(2, "ack", 0, 1, t=11, until=12, outcome="info")
+    settlement = say(2, "ack", 0, 1, t=11, until=12, outcome="info")
     for acked in (0, 1):
-        assert violations("queue-counts", queue(), told, final(10), counts(done=1, acked=acked)) == 0
+        assert violations("queue-counts", queue(), settlement, final(10), counts(done=1, acked=acked)) == 0
 
 
 def test_queue_history_check_flags_dead_letters_that_are_counted_but_not_listed() -> None:
@@ -297,8 +297,8 @@ def test_atomic_ack_and_publish_check_accepts_one_output_record_from_two_attempt
 
 @pytest.mark.parametrize("outcome", ["ok", "info"])
 def test_atomic_ack_and_publish_check_flags_an_acked_message_without_its_output_record(outcome: str) -> None:
-    told = deliver(0, 1, t=10), say(2, "ack", 0, 1, t=11, until=12, outcome=outcome, results=(20,))
-    found = run(ONCE, queue(), *told, final(10), counts(done=1, acked=1))
+    events = deliver(0, 1, t=10), say(2, "ack", 0, 1, t=11, until=12, outcome=outcome, results=(20,))
+    found = run(ONCE, queue(), *events, final(10), counts(done=1, acked=1))
     assert found.violations == [
         "workers, records/0 offset 0: the message is done, but its output record is not in the log: value 20, "
         f"published under lease 1 at 0.000 s, with outcome {outcome.upper()}"
@@ -344,9 +344,9 @@ def test_delayed_delivery_check_counts_a_message_as_examined_only_if_a_later_one
 
 def by_value(*more: Events) -> tuple[Events, ...]:
     """Workers that do not see offsets receive the record with value 10, which is at offset 0, and acknowledge it."""
-    told = [queue(attempts_max=0)[0] | {"by_value": True, "expiry_fails": False}]
+    queue_events = [queue(attempts_max=0)[0] | {"by_value": True, "expiry_fails": False}]
     stored = send(1, 10, 11, t=1, until=2, offset=0), final(10, 11)
-    return told, *stored, deliver(10, 1, t=10, value=10), say(2, "ack", 10, 1, t=12, until=14), *more
+    return queue_events, *stored, deliver(10, 1, t=10, value=10), say(2, "ack", 10, 1, t=12, until=14), *more
 
 
 def test_queue_history_checks_detect_loss_and_redelivery_by_payload_if_clients_report_no_offsets() -> None:
@@ -362,9 +362,9 @@ def test_queue_history_checks_detect_loss_and_redelivery_by_payload_if_clients_r
 @pytest.mark.parametrize("at_least_once", [True, False])
 def test_history_checks_allow_duplicate_messages_only_from_at_least_once_producers(at_least_once: bool) -> None:
     client = [{"t": 0, "f": "client", "client": "a", "at_least_once": at_least_once}]
-    told = [queue(attempts_max=0)[0] | {"by_value": True, "expiry_fails": False}]
+    queue_events = [queue(attempts_max=0)[0] | {"by_value": True, "expiry_fails": False}]
     first = deliver(10, 1, t=10, value=10), say(2, "ack", 10, 1, t=12, until=14)
     second = deliver(10, 1, t=20, value=10), say(3, "ack", 10, 1, t=22, until=24)
-    parts = client, told, send(1, 10, t=1, until=2), final(10, 10), *first, *second, counts(done=2, acked=2)
+    parts = client, queue_events, send(1, 10, t=1, until=2), final(10, 10), *first, *second, counts(done=2, acked=2)
     assert violations("no-duplicate", *parts) == (0 if at_least_once else 1)
     assert any(violations(name, *parts) for name in QUEUE_CHECKS) is not at_least_once

@@ -56,11 +56,11 @@ def report_older_terms(patch: Patch) -> None:
     older: dict[Any, Any] = {}
 
     def telling(self: LocalReplicas, group_id: Any) -> Any:
-        told = leader_of(self, group_id)
-        if told is None:
+        leader = leader_of(self, group_id)
+        if leader is None:
             return older.get((id(self), group_id))
-        older.setdefault((id(self), group_id), told)
-        return told
+        older.setdefault((id(self), group_id), leader)
+        return leader
 
     patch.setattr(LocalReplicas, "leader_of", telling)
 

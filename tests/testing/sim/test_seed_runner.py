@@ -134,14 +134,14 @@ def test_interrupted_simulator_resumes_with_the_remaining_seeds(file: Path, monk
     second = Seeds()
     third = Seeds()
     arguments = "--seeds", "10", "--resume", "--results", str(file)
-    code, told = _sim(monkeypatch, first, *arguments)
-    assert (code, told["clean"], told["seeds"]) == (130, 4, 4)
+    code, report = _sim(monkeypatch, first, *arguments)
+    assert (code, report["clean"], report["seeds"]) == (130, 4, 4)
     assert signal.getsignal(signal.SIGINT) is before
-    code, told = _sim(monkeypatch, second, *arguments)
-    assert (code, told["clean"], told["seeds"], told["faults"]) == (0, 10, 10, {"kill": 20})
+    code, report = _sim(monkeypatch, second, *arguments)
+    assert (code, report["clean"], report["seeds"], report["faults"]) == (0, 10, 10, {"kill": 20})
     assert first.ran + second.ran == list(range(10))
-    code, told = _sim(monkeypatch, third, *arguments)
-    assert (code, told["clean"], third.ran) == (0, 10, [])
+    code, report = _sim(monkeypatch, third, *arguments)
+    assert (code, report["clean"], third.ran) == (0, 10, [])
 
 
 def test_simulator_without_a_start_seed_picks_seeds_that_have_not_run_yet(
@@ -150,19 +150,19 @@ def test_simulator_without_a_start_seed_picks_seeds_that_have_not_run_yet(
     _sim(monkeypatch, Seeds(), "--seeds", "3", "--start", "2", "--results", str(file))
     following = Seeds()
     again = Seeds()
-    code, told = _sim(monkeypatch, following, "--seeds", "4", "--results", str(file))
+    code, report = _sim(monkeypatch, following, "--seeds", "4", "--results", str(file))
     assert following.ran == [0, 1, 5, 6]
-    assert (code, told["clean"], told["seeds"]) == (0, 7, 4)
-    code, told = _sim(monkeypatch, again, "--seeds", "2", "--start", "5", "--results", str(file))
-    assert (again.ran, told["clean"]) == ([5, 6], 7)
+    assert (code, report["clean"], report["seeds"]) == (0, 7, 4)
+    code, report = _sim(monkeypatch, again, "--seeds", "2", "--start", "5", "--results", str(file))
+    assert (again.ran, report["clean"]) == ([5, 6], 7)
 
 
 def test_resumed_seed_batch_reports_earlier_failures(file: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     arguments = "--seeds", "4", "--resume", "--results", str(file)
-    code, told = _sim(monkeypatch, Seeds(fails=1), *arguments)
-    assert (code, told["clean"]) == (1, 3)
-    code, told = _sim(monkeypatch, Seeds(), *arguments)
-    assert (code, told["failed"]) == (1, [{"seed": 1, "error": "R1 does not hold"}])
+    code, report = _sim(monkeypatch, Seeds(fails=1), *arguments)
+    assert (code, report["clean"]) == (1, 3)
+    code, report = _sim(monkeypatch, Seeds(), *arguments)
+    assert (code, report["failed"]) == (1, [{"seed": 1, "error": "R1 does not hold"}])
 
 
 def test_simulation_seeds_give_the_same_trace_hashes_when_run_in_parallel_or_serially(

@@ -175,7 +175,7 @@ class Model:
             if lease.deadline <= tick and left > 0:
                 del self.leases[number]
                 left -= max(1, list(lease.said.values()).count(None))
-                for offset in sorted(offset for offset, said in lease.said.items() if said is None):
+                for offset in sorted(offset for offset, verdict in lease.said.items() if verdict is None):
                     self.records[offset].deliveries += 1
                     self.back(offset)
                     if self.settings.expiry_is_failure:

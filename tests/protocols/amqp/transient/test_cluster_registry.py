@@ -67,13 +67,13 @@ def test_transient_queue_registry_stays_consistent_under_lost_and_reordered_goss
 
 @pytest.mark.quick
 def test_transient_queue_gossip_rejects_a_delta_from_a_restarted_peer_and_drops_a_dead_peers_queues() -> None:
-    told: list[str] = []
+    notifications: list[str] = []
     original = Directory(THERE)
-    copy = Directory(HERE, on_others=told.append)
+    copy = Directory(HERE, on_others=notifications.append)
     original.set_queue("a", Home(THERE, 5, Declaration("a")))
     original.set_binding("a", binding_text("events", Binding(routing_key="#")), is_bound=True)
     copy.merge(THERE, 7, None, original.version, original.own.items())
     assert view(copy) != view(Directory(HERE))
     assert not copy.merge(THERE, 8, 0, 1, []), "changes of another process"
     copy.forget(THERE)
-    assert (view(copy), told, copy.has_bindings("events")) == (view(Directory(HERE)), ["a", "a"], False)
+    assert (view(copy), notifications, copy.has_bindings("events")) == (view(Directory(HERE)), ["a", "a"], False)

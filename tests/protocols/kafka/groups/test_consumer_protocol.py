@@ -147,17 +147,17 @@ async def test_partition_is_reassigned_only_after_its_owner_revokes_it(clients: 
     assert (first.code, first.assigned) == (0, [0, 1, 2])
     second = await clients.beat("b+/==")  # as clients make their ids
     assert (second.assigned, second.answer["heartbeat_interval_ms"]) == ([], 2_000), "nothing is free yet"
-    told = await clients.beat("a", first.epoch)
-    assert len(told.assigned) == 2
-    (moving,) = {0, 1, 2} - set(told.assigned)
-    await clients.beat("a", told.epoch)  # null: it still has what it had
+    response = await clients.beat("a", first.epoch)
+    assert len(response.assigned) == 2
+    (moving,) = {0, 1, 2} - set(response.assigned)
+    await clients.beat("a", response.epoch)  # null: it still has what it had
     assert (await clients.beat("b+/==", second.epoch)).assigned == []
-    assert await clients.commit("a", told.epoch, **{f"p{moving}": 7}) == {f"p{moving}": 0}
-    await clients.beat("a", told.epoch, owned=told.assigned)
+    assert await clients.commit("a", response.epoch, **{f"p{moving}": 7}) == {f"p{moving}": 0}
+    await clients.beat("a", response.epoch, owned=response.assigned)
     assert (await clients.beat("b+/==", second.epoch)).assigned == [moving]
-    late = await clients.commit("a", told.epoch, **{f"p{moving}": 8, f"p{told.assigned[0]}": 3})
-    assert late == {f"p{moving}": ErrorCode.STALE_MEMBER_EPOCH, f"p{told.assigned[0]}": 0}
-    assert await committed(clients.node) == {("orders", moving): 7, ("orders", told.assigned[0]): 3}
+    late = await clients.commit("a", response.epoch, **{f"p{moving}": 8, f"p{response.assigned[0]}": 3})
+    assert late == {f"p{moving}": ErrorCode.STALE_MEMBER_EPOCH, f"p{response.assigned[0]}": 0}
+    assert await committed(clients.node) == {("orders", moving): 7, ("orders", response.assigned[0]): 3}
 
 
 async def test_kafka_and_grpc_consumers_share_a_group(clients: Clients) -> None:
@@ -194,9 +194,9 @@ async def test_leaving_member_frees_its_partitions_and_a_silent_one_expires(clie
 async def test_returning_static_member_gets_its_previous_assignment(clients: Clients) -> None:
     await clients.beat("a", instance_id="i")
     await clients.beat("b")
-    told = await clients.beat("a", 2)
+    response = await clients.beat("a", 2)
     assert (await clients.beat("a", PAUSE, instance_id="i")).epoch == PAUSE
-    assert (await clients.beat("again", instance_id="i")).assigned == told.assigned
+    assert (await clients.beat("again", instance_id="i")).assigned == response.assigned
     assert (await clients.beat("a", 2)).code == ErrorCode.FENCED_INSTANCE_ID, "it is not to join again"
 
 

@@ -61,7 +61,7 @@ def test_simulator_delivery_check_flags_offset_commits_that_skip_unprocessed_rec
     history: GroupHistory, told: History
 ) -> None:
     def violations() -> list[str]:
-        return [said.partition(" at ")[0] for said in group_delivered(told).violations]
+        return [violation.partition(" at ")[0] for violation in group_delivered(told).violations]
 
     history.committing("a", 1, {P: 8}, starts={P})
     assert violations() == ["readers, t0/0: a requested a commit of offset 8"]

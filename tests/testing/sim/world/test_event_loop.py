@@ -52,18 +52,18 @@ def test_simulated_loop_supports_timeouts_locks_gather_and_to_thread() -> None:
 
     async def all_of_it() -> list[str]:
         lock = asyncio.Lock()
-        told: list[str] = []
+        order: list[str] = []
 
         async def worker(name: str) -> None:
             async with lock:
                 await asyncio.sleep(0.1)
-                told.append(name)
+                order.append(name)
 
         await asyncio.gather(worker("a"), worker("b"), worker("c"))
         with pytest.raises(TimeoutError):
             await late()
-        told.append(await asyncio.to_thread(lambda: "thread"))
-        return told
+        order.append(await asyncio.to_thread(lambda: "thread"))
+        return order
 
     task = one.start_task(all_of_it())
     run(agenda)
