@@ -17,7 +17,7 @@ from raftmq.core.consumer_groups.pending_offsets import PendingOffsets
 from raftmq.core.consumer_groups.state_machine import GroupsMachine
 from raftmq.core.partition.message_id_pages import IdPages
 from raftmq.core.partition.producer_state import BatchMetadata, ProducerTable
-from raftmq.core.partition.queues.dead_letters import Parked
+from raftmq.core.partition.queues.dead_letters import DeadLetterStore
 from raftmq.core.partition.queues.delivery_index import Dispatch, Line, OffsetsByHash, Schedule
 from raftmq.core.partition.queues.delivery_state import QueueGroup
 from raftmq.core.partition.queues.held_records import HeldRecords
@@ -40,7 +40,7 @@ _CACHES: dict[type, set[str]] = {
     TransactionsMachine: {"_dirty", "_taken_index"},
     ConsumerGroup: {"_views", "_shares", "is_new"},
     PendingOffsets: {"changed"},
-    Queues: {"_changed", "_gone", "_due"},
+    Queues: {"_changed", "_removed_groups", "_due"},
     Leases: {"changed", "_workers", "_ends", "_due", "_settled"},
     Records: {"changed", "_columns"},
     ProcessedKeys: {"changed"},
@@ -51,8 +51,8 @@ _CACHES: dict[type, set[str]] = {
 
 _VIEWS: dict[type, Callable[[Any], object]] = {
     OffsetSet: lambda offsets: {page: offsets.page(page) for page in offsets.pages()},
-    Column: lambda column: {number: page for number in column.pages if (page := column.stored(number))},
-    Parked: lambda parked: {offset: parked.get(offset) for offset in parked.offsets},
+    Column: lambda column: {number: page for number in column.pages if (page := column.stored_page(number))},
+    DeadLetterStore: lambda parked: {offset: parked.get(offset) for offset in parked.offsets},
     HeldRecords: lambda held: (held.offsets, held.bytes, held.paged_below, held._sizes, sorted(held.all_rows())),
     IdPages: lambda pages: (pages.first, pages.end, pages._pages),
     ProducerTable: lambda table: (table.expiry_ms, dict(table)),

@@ -9,7 +9,7 @@ import pytest
 from raftmq import config
 from raftmq.common.ids import NodeId
 from raftmq.config import Address, ClusterConfig, ConfigError
-from raftmq.config.risky_settings import pitfalls
+from raftmq.config.risky_settings import find_risky_settings
 
 NODES = """
 cluster: test
@@ -340,7 +340,7 @@ def test_config_warns_if_the_user_name_prefixes_of_token_issuers_overlap(
 ) -> None:
     tokens = ", ".join(f"{{{entry}, audience: a{position}, keys: c}}" for position, entry in enumerate(entries))
     parsed = config.parse(NODES + f"tls: {{user_name_from: email}}\npermissions: {{tokens: [{tokens}]}}")
-    paths = [warning.partition(": ")[0] for warning in pitfalls(parsed) if warning.startswith("permissions")]
+    paths = [warning.partition(": ")[0] for warning in find_risky_settings(parsed) if warning.startswith("permissions")]
     assert paths == [f"permissions.tokens[{position}].prefix" for position in positions]
 
 

@@ -219,7 +219,7 @@ async def test_node_fails_if_its_background_maintenance_task_raises(
     async def upkeep(_: NodeCore) -> None:
         raise error
 
-    monkeypatch.setattr(NodeCore, "upkeep", upkeep)
+    monkeypatch.setattr(NodeCore, "run_background_tasks", upkeep)
     node = Node(alone(tmp_path).node(ONE), lambda: 0)
     try:
         await node.start()

@@ -40,7 +40,7 @@ def test_every_setting_round_trips_through_text_and_protobuf(of: str, name: str)
     changed = replace(defaults, **{name: value})
     message = message_class()
     schema.write(schema.complete(changed), message)
-    assert replace(defaults, **schema.given(message_class.FromString(message.SerializeToString()))) == changed
+    assert replace(defaults, **schema.explicit_values(message_class.FromString(message.SerializeToString()))) == changed
     assert one.help.endswith(".")
 
 
@@ -57,7 +57,7 @@ def test_cleanup_policies_and_explicit_zero_settings_round_trip(settings: TopicS
     created = storage_pb2.TopicCreated()
     altered = storage_pb2.TopicAltered()
     TOPIC_SETTINGS.write(TOPIC_SETTINGS.complete(settings), answer)
-    assert TopicSettings(**TOPIC_SETTINGS.given(answer)) == settings  # type: ignore[arg-type]
+    assert TopicSettings(**TOPIC_SETTINGS.explicit_values(answer)) == settings  # type: ignore[arg-type]
     for event in (created, altered):
         TOPIC_SETTINGS.to_log(settings, event)
         assert TOPIC_SETTINGS.from_log(event) == settings
@@ -109,4 +109,4 @@ def test_out_of_range_setting_error_names_the_value_and_limits() -> None:
 def test_alter_request_changes_only_the_settings_it_sets() -> None:
     request = admin_pb2.AlterTopicRequest(name="orders", retention_bytes=0)
     request.depth.max_age.SetInParent()
-    assert TOPIC_SETTINGS.given(request) == {"retention_bytes": 0, "max_depth_age_ms": 0}
+    assert TOPIC_SETTINGS.explicit_values(request) == {"retention_bytes": 0, "max_depth_age_ms": 0}

@@ -25,7 +25,7 @@ from raftmq.client import Client, NewRecord, connect
 from raftmq.config.models import Limits, TieredStorage
 from raftmq.settings import QueueSettings
 from raftmq.testing import seaweedfs
-from raftmq.testing.cluster_launcher import HOST, PORTS, configuration, free_ports, started
+from raftmq.testing.cluster_launcher import HOST, PORTS, configuration, free_ports, running_cluster
 
 MIB = 2**20
 BATCHES = 1_024
@@ -119,7 +119,7 @@ def resident_mib(pid: int | None) -> int:
 async def measure_rates(folder: Path, ports: range, tiered: TieredStorage) -> None:
     config = configuration("measure", folder, 1, within=ports)
     config = config.model_copy(update={"tiered_storage": tiered, "limits": Limits(tail_cache_bytes=8 * MIB)})
-    async with started(LocalCluster(config)) as cluster, connect(cluster.bootstrap) as client:
+    async with running_cluster(LocalCluster(config)) as cluster, connect(cluster.bootstrap) as client:
         for number in range(ROUNDS):
             for topic in (f"local-{number}", f"tiered-{number}"):
                 is_tiered = topic.startswith("tiered")
@@ -143,7 +143,7 @@ async def measure_rates(folder: Path, ports: range, tiered: TieredStorage) -> No
         print(f"1,000 idle tiered partitions: {requests.total()} requests in 15 s")
         await client.admin.delete_topic("idle")
     limited = config.model_copy(update={"tiered_storage": tiered.model_copy(update={"read_bytes_per_s": 20_000_000})})
-    async with started(LocalCluster(limited)) as cluster, connect(cluster.bootstrap) as client:
+    async with running_cluster(LocalCluster(limited)) as cluster, connect(cluster.bootstrap) as client:
         with ProcessPoolExecutor(1, get_context("spawn")) as writer:
             hot = partial(asyncio.get_running_loop().run_in_executor, writer, p99_ms, cluster.bootstrap)
             await hot()  # the node is still busy with its start
@@ -154,7 +154,7 @@ async def measure_rates(folder: Path, ports: range, tiered: TieredStorage) -> No
 async def measure_history(folder: Path, ports: range, tiered: TieredStorage) -> None:
     """Time a restart and the copy of a replica to another node, with one and with ten parts of history."""
     config = configuration("history", folder, 2, within=ports).model_copy(update={"tiered_storage": tiered})
-    async with started(LocalCluster(config)) as cluster, connect(cluster.bootstrap) as client:
+    async with running_cluster(LocalCluster(config)) as cluster, connect(cluster.bootstrap) as client:
         await client.admin.create_topic("t", partitions=1, replication_factor=1, tiered=True, local_retention_bytes=MIB)
         for parts in (1, 9):
             await produce(client, "t", parts * BATCHES // 2)

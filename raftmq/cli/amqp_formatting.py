@@ -33,12 +33,12 @@ def topic_of(name: str, group: str) -> str:
     return VirtualHost(vhost).broker_name(queue) if separator else own_name(name)
 
 
-async def declared_as(client: Client, topic: str, group: str) -> Declaration | None:
+async def amqp_declaration(client: Client, topic: str, group: str) -> Declaration | None:
     """Return the AMQP declaration of a queue, or None if it is not an AMQP queue. Raises RaftmqError."""
     return from_label((await client.admin.describe_topic(topic)).amqp_settings) if group == GROUP else None
 
 
-def in_words(declared: Declaration) -> str:
+def format_declaration(declared: Declaration) -> str:
     arguments = ", ".join(f"{name}={value!r}" for name, value in declared.arguments.items())
     return f"{declared.name!r}{f' with {arguments}' if arguments else ''}"
 
@@ -48,14 +48,14 @@ def declaration_field(declared: Declaration | None) -> dict[str, object]:
     return {} if declared is None else {"amqp": {"name": declared.name, "arguments": declared.arguments}}
 
 
-def envelope_in(headers: Sequence[tuple[str, bytes]]) -> Envelope | None:
+def parse_envelope(headers: Sequence[tuple[str, bytes]]) -> Envelope | None:
     """Return a record's AMQP exchange, routing key and properties, or None if it was sent over another protocol."""
     return published_envelope(headers)
 
 
 def envelope_field(headers: Sequence[tuple[str, bytes]]) -> dict[str, object]:
     """Return a record's AMQP exchange, routing key, properties and headers as the field "amqp" of JSON output."""
-    if (envelope := envelope_in(headers)) is None:
+    if (envelope := parse_envelope(headers)) is None:
         return {}
     properties: dict[str, object] = {
         name: int.from_bytes(value, "big") if name in _NUMBERS else value.decode(errors="replace")
@@ -63,10 +63,10 @@ def envelope_field(headers: Sequence[tuple[str, bytes]]) -> dict[str, object]:
         if name != "headers"
     }
     route = {"exchange": envelope.exchange, "routing_key": envelope.key}
-    return {"amqp": {**route, "properties": properties, "headers": _plain(envelope.headers)}}
+    return {"amqp": {**route, "properties": properties, "headers": _to_json_value(envelope.headers)}}
 
 
-def compared_value(value: bytes) -> str:
+def format_header_value(value: bytes) -> str:
     """Format the header value that a binding matches, decoding typed AMQP values for display.
 
     The AMQP listener prefixes non-text values with a zero byte, and stores an empty string as a single zero byte.
@@ -75,17 +75,19 @@ def compared_value(value: bytes) -> str:
         return '""'
     if value.startswith(b"\0"):
         with suppress(AmqpError, ValueError):
-            [typed] = field_tables.table_of(value).values()  # the leading zero byte is parsed as an empty field name
-            return f"{_plain(typed)} ({type(typed).__name__})"
+            [typed] = field_tables.decode_bare_table(
+                value
+            ).values()  # the leading zero byte is parsed as an empty field name
+            return f"{_to_json_value(typed)} ({type(typed).__name__})"
     return value.decode(errors="replace")
 
 
-def _plain(value: Any) -> object:
+def _to_json_value(value: Any) -> object:
     match value:
         case dict():
-            return {printable(name): _plain(item) for name, item in value.items()}
+            return {printable(name): _to_json_value(item) for name, item in value.items()}
         case list():
-            return [_plain(item) for item in value]
+            return [_to_json_value(item) for item in value]
         case bytes():
             return {"base64": base64.b64encode(value).decode()}
         case Decimal():

@@ -133,7 +133,7 @@ class LocalBackup:
     def __str__(self) -> str:
         return self.location if self.point is None else f"restore point {self.point.id} of {self.location}"
 
-    def document(self) -> dict[str, object]:
+    def to_json(self) -> dict[str, object]:
         """Name the backup for ``--json``."""
         if self.point is None:
             return {"directory": str(self.directory)}
@@ -173,7 +173,7 @@ class BackupLocation:
         return int(moment.timestamp() * 1000)
 
     @contextmanager
-    def opened(self, topics: Container[str] | None = None) -> Iterator[LocalBackup]:
+    def open_directory(self, topics: Container[str] | None = None) -> Iterator[LocalBackup]:
         """Yield the backup as a directory. Of a restore point, only what `topics` need is downloaded."""
         if not is_bucket(self.location):
             if self.needs_bucket:
@@ -208,7 +208,7 @@ class BackupLocation:
                     status.update(f"downloading restore point {point.id}: {output.size(size)}")
 
                 try:
-                    await download(RetryingStore(store, output.notice), point, key, directory, topics, progress)
+                    await download(RetryingStore(store, output.print_notice), point, key, directory, topics, progress)
                 except DamagedBackup as damage:
                     with suppress(ObjectStoreError):  # The keys may permit only reading.
                         await ChainObjects(store, point.chain, key).mark_damaged()

@@ -23,7 +23,7 @@ def transaction_lines(outcomes: Outcomes) -> list[str]:
     return [f"{text} {', '.join(names)}" for names, text in sections if names]
 
 
-def transactions_document(outcomes: Outcomes) -> dict[str, object]:
+def transactions_to_json(outcomes: Outcomes) -> dict[str, object]:
     """Return the transactions that a backup holds only in part, or cannot prove to be complete, for ``--json``."""
     return {"partial_transactions": list(outcomes.partial), "unverified_transactions": list(outcomes.unverified)}
 
@@ -48,5 +48,5 @@ def lost_lines(lost: Sequence[LostRecords]) -> list[str]:
     ]
 
 
-def when(time_ms: int) -> str:
+def format_time(time_ms: int) -> str:
     return f"{datetime.fromtimestamp(time_ms // 1000, UTC):%Y-%m-%d %H:%M:%S} UTC"

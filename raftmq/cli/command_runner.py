@@ -111,9 +111,11 @@ class RetryNotifier:
             return
         self._quiet_until = now + RETRY_NOTICE_INTERVAL_S
         if isinstance(error, QueueFull):
-            output.notice(f"{self._name} is full: waiting for capacity ({error.message})")
+            output.print_notice(f"{self._name} is full: waiting for capacity ({error.message})")
         else:
-            output.notice(f"{self._name} is not {self._access} right now, retrying ({error.reason}: {error.message})")
+            output.print_notice(
+                f"{self._name} is not {self._access} right now, retrying ({error.reason}: {error.message})"
+            )
 
 
 def certificates(cluster: ClusterConfig) -> Path | raftmq.Tls | None:
@@ -148,7 +150,7 @@ class Target:
             raise CommandError(f"--bootstrap: {error}", code=ExitCode.USAGE) from error
 
     @property
-    def named(self) -> tuple[int, ...]:
+    def configured_node_ids(self) -> tuple[int, ...]:
         """The ids of the nodes in the configuration file, or an empty tuple if --bootstrap was given."""
         return () if self.bootstrap else tuple(node.id for node in self._cluster().nodes)
 
@@ -180,7 +182,7 @@ class Target:
         return None if self.bootstrap else certificates(self._cluster())
 
     @asynccontextmanager
-    async def during_outage(self) -> AsyncIterator[Client]:
+    async def client_during_outage(self) -> AsyncIterator[Client]:
         """Open a client without fetching the topics, which a restarted node serves only once there is a controller."""
         client = self.client()
         try:
@@ -189,7 +191,7 @@ class Target:
             await client.close()
 
     @asynccontextmanager
-    async def look_up(self) -> AsyncIterator[Client]:
+    async def lookup_client(self) -> AsyncIterator[Client]:
         """Open a client for short read-only commands, with a time limit of `LOOK_UP_S` seconds.
 
         On a timeout, this raises the most informative error that the retries saw.
@@ -205,7 +207,7 @@ class Target:
 
 
 @asynccontextmanager
-async def while_read() -> AsyncIterator[None]:
+async def stop_on_broken_pipe() -> AsyncIterator[None]:
     """Raise BrokenPipeError in this context as soon as the process that reads standard output exits.
 
     Otherwise, a command that waits for the next record would notice only on its next write.
@@ -229,7 +231,7 @@ async def while_read() -> AsyncIterator[None]:
         raise BrokenPipeError from None
 
 
-async def _until_sigterm(command: Callable[[], Work]) -> None:
+async def _run_until_sigterm(command: Callable[[], Work]) -> None:
     """Run a command, and treat SIGTERM like Ctrl-C. A second SIGTERM exits immediately.
 
     This lets a consumer leave its group, and a worker release its messages.
@@ -283,12 +285,12 @@ def _parameters(function: Callable[..., Any]) -> list[inspect.Parameter]:
 
 def run(command: Callable[[], Work]) -> None:
     """Run an async command to completion, and convert its errors to an exit code (typer.Exit)."""
-    with edge(), asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
-        runner.run(_until_sigterm(command))
+    with exit_on_error(), asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
+        runner.run(_run_until_sigterm(command))
 
 
 @contextmanager
-def edge() -> Iterator[None]:
+def exit_on_error() -> Iterator[None]:
     """Turn every error that leaves this context into a message and an exit code (typer.Exit)."""
     try:
         yield
@@ -296,20 +298,20 @@ def edge() -> Iterator[None]:
     except (KeyboardInterrupt, asyncio.CancelledError):
         raise typer.Exit(ExitCode.INTERRUPTED) from None
     except BrokenPipeError:  # the reader of the output has ended (`| head`)
-        output.let_go(sys.stdout)
+        output.discard_output(sys.stdout)
         raise typer.Exit(ExitCode.OK) from None
     except (typer.Exit, typer.Abort, typer.BadParameter):
         raise
     except Exception as error:  # noqa: BLE001  every error gets a message
-        fail(_of_output() or error)
+        fail(_output_error() or error)
 
 
-def _of_output() -> CommandError | None:
+def _output_error() -> CommandError | None:
     """Return an error if standard output cannot be written, for example to a full disk, or None otherwise."""
     try:
         sys.stdout.flush()
     except OSError as error:
-        output.let_go(sys.stdout)
+        output.discard_output(sys.stdout)
         if not isinstance(error, BrokenPipeError):
             return CommandError(f"the output cannot be written: {error.strerror}")
     return None
@@ -322,8 +324,8 @@ def fail(error: Exception) -> NoReturn:
 
 def explain_error(error: Exception) -> ExitCode:
     """Print an error for the user, and return its exit code. With RAFTMQ_DEBUG=1, raise the error instead."""
-    if exit_codes.debugging():
+    if exit_codes.is_debug_enabled():
         raise error
     explained = explain_unknown_name(error) or exit_codes.explain(error)
-    output.complain(explained.message, explained.hint)
+    output.print_error(explained.message, explained.hint)
     return explained.code

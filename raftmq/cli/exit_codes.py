@@ -143,7 +143,9 @@ def explain(error: Exception) -> CommandError:
         cause = RaftmqError.by_reason.get(error.metadata.get("last_reason", ""), type(error))
         hint = next((hint for cls, hint in _HINTS if issubclass(cause, cls)), "")
         applied = {Outcome.UNKNOWN: " (the request may have succeeded)", Outcome.APPLIED: " (it has happened)"}
-        return CommandError(f"{error.reason}: {error}{applied.get(error.outcome, '')}", hint=hint, code=_code(error))
+        return CommandError(
+            f"{error.reason}: {error}{applied.get(error.outcome, '')}", hint=hint, code=_exit_code_for(error)
+        )
     if isinstance(error, OSError) and error.strerror:
         return CommandError(f"{error.filename}: {error.strerror}" if error.filename else error.strerror)
     if isinstance(error, UnicodeEncodeError):
@@ -157,11 +159,11 @@ def explain(error: Exception) -> CommandError:
     )
 
 
-def debugging() -> bool:
+def is_debug_enabled() -> bool:
     return os.environ.get(DEBUG_VARIABLE, "") not in ("", "0")
 
 
-def _code(error: RaftmqError) -> ExitCode:
+def _exit_code_for(error: RaftmqError) -> ExitCode:
     if isinstance(error, (errors.Unavailable, errors.DeadlineExceeded, errors.Exhausted)):
         return ExitCode.UNAVAILABLE
     if isinstance(error, (errors.DataLoss, errors.InternalError)):
@@ -176,7 +178,7 @@ LIMIT_S = 5
 def explain_unknown_name(error: Exception) -> CommandError | None:
     """Return the message for an error that an unknown host name caused, or None if it has another cause."""
     host = error.metadata.get("host", "") if isinstance(error, RaftmqError) else ""
-    if not host or not (why := why_unresolved(host)):
+    if not host or not (why := resolve_failure(host)):
         return None
     explained = explain(error)
     return CommandError(
@@ -187,7 +189,7 @@ def explain_unknown_name(error: Exception) -> CommandError | None:
     )
 
 
-def why_unresolved(host: str) -> str:
+def resolve_failure(host: str) -> str:
     """Return why a host name cannot be resolved, or "" if it resolves or is an address."""
     reasons = [f"no answer from a name server within {LIMIT_S} s"]
 

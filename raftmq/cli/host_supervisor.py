@@ -67,7 +67,7 @@ class HostSupervisor:
             for node in [node for node, due in self._start_at.items() if due <= time.monotonic()]:
                 self._start(node)
             time.sleep(POLL_INTERVAL_S)
-            for node, code in self._exited():
+            for node, code in self._exited_nodes():
                 if code in self._fatal_codes:
                     _report(f"process {node} {_describe(code)}; stopping all processes of this host")
                     self._exit_code = self._exit_code or code
@@ -117,7 +117,7 @@ class HostSupervisor:
         os.read(self._pipe_reader, 1)
         os.kill(os.getpid(), signal.SIGKILL)
 
-    def _exited(self) -> Iterator[tuple[NodeId, int]]:
+    def _exited_nodes(self) -> Iterator[tuple[NodeId, int]]:
         """Yield the nodes that have exited, each with its exit code or the negative number of the fatal signal."""
         for pid in list(self._running):
             exited_pid, status = os.waitpid(pid, os.WNOHANG)
@@ -131,7 +131,7 @@ class HostSupervisor:
             time.sleep(POLL_INTERVAL_S)
             if time.monotonic() > deadline:
                 self._signal_all(signal.SIGKILL)
-            for node, code in self._exited():
+            for node, code in self._exited_nodes():
                 # A process has no signal handlers at the very start and end of its life.
                 if code != 0 and -code not in _STOP_SIGNALS:
                     _report(f"process {node} {_describe(code)} while stopping")

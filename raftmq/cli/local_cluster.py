@@ -31,7 +31,7 @@ import grpc.aio
 
 from raftmq.cli import process_lookup
 from raftmq.cli.exit_codes import CommandError, explain
-from raftmq.client._net.login import Metadata, by_certificate
+from raftmq.client._net.login import Metadata, log_in_with_certificate
 from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.ids import NodeId
 from raftmq.common.tls.node_credentials import PLAIN_TEXT, NodeTls, Security, read_files
@@ -118,14 +118,14 @@ class LocalCluster:
         child = self._children.get(node)
         if child is not None and child.poll() is None:
             return child.pid
-        pid, config_file = self._found(node)
+        pid, config_file = self._read_pid_file(node)
         return pid if config_file == str(self.config_file) else None
 
-    def elsewhere(self, node: NodeId) -> str | None:
+    def other_config_file(self, node: NodeId) -> str | None:
         """Return the path of the configuration file that a running node was started with, if it is not this cluster's
         file. Otherwise return None.
         """
-        _, config_file = self._found(node)
+        _, config_file = self._read_pid_file(node)
         return None if config_file == str(self.config_file) else config_file
 
     def exit_status(self, node: NodeId) -> int | None:
@@ -201,7 +201,7 @@ class LocalCluster:
         timeout_ms = self.config.timeouts.shutdown_timeout_ms + STOP_MARGIN_MS
         _signal(pid, signal.SIGTERM)
         _signal_group(pid, signal.SIGCONT)  # a paused process handles its SIGTERM only now
-        if await self._ended(node, pid, timeout_ms / 1000):
+        if await self._wait_for_exit(node, pid, timeout_ms / 1000):
             self._forget(node)
             return True
         await self.kill(node)
@@ -231,7 +231,7 @@ class LocalCluster:
             children = process_lookup.children(pid) if self.config.node(node).siblings else []
             _signal_group(pid, signal.SIGKILL)
             for process_id in (pid, *children):
-                if not await self._ended(node, process_id, KILL_MARGIN_MS / 1000):
+                if not await self._wait_for_exit(node, process_id, KILL_MARGIN_MS / 1000):
                     raise SupervisorError(
                         f"node {node} (pid {process_id}) did not exit after SIGKILL: its disk may be stuck"
                     )
@@ -260,16 +260,16 @@ class LocalCluster:
         awaited = tuple(nodes) if nodes is not None else self.running
         processes = [number for node in awaited for number in self.config.node(node).entry.process_ids]
 
-        def settled(view: _View) -> str:
+        def unsettled_reason(view: _View) -> str:
             if view.controller and view.live.issuperset(processes):
                 return ""
             return f"the cluster has not settled (controller: {view.controller or '-'})"
 
-        await self._wait(awaited, timeout, settled)
+        await self._wait(awaited, timeout, unsettled_reason)
 
     async def has_controller(self) -> bool:
         """Return whether any running node knows the controller. If so, the cluster works even with nodes down."""
-        responses = await asyncio.gather(*(self._ask(node) for node in self.running))
+        responses = await asyncio.gather(*(self._describe_cluster(node) for node in self.running))
         return any(not isinstance(response, str) and response.controller for response in responses)
 
     # -- inside ------------------------------------------------------------------------------------------------
@@ -277,11 +277,11 @@ class LocalCluster:
     async def _wait(self, nodes: Sequence[NodeId], timeout: float, settled: _Settled) -> None:
         loop = asyncio.get_running_loop()
         began = help_asked = loop.time()
-        while amiss := await self._amiss(nodes, settled):
+        while amiss := await self._find_unready_node(nodes, settled):
             node, reason, is_silent = amiss
             now = loop.time()
             if is_silent and now >= began + min(WHY_AFTER_SECONDS, timeout):
-                reason = await self._why_it_waits(node) or reason
+                reason = await self._waiting_reason(node) or reason
             for awaited in nodes:
                 if self.pid(awaited) is None:
                     raise SupervisorError(self._exit_report(awaited))
@@ -292,7 +292,7 @@ class LocalCluster:
                 )
             await asyncio.sleep(_POLL_SECONDS)
 
-    async def _amiss(self, nodes: Sequence[NodeId], settled: _Settled) -> tuple[NodeId, str, bool] | None:
+    async def _find_unready_node(self, nodes: Sequence[NodeId], settled: _Settled) -> tuple[NodeId, str, bool] | None:
         """Find a node that is not ready yet, and return its id, the reason and whether it is unresponsive, or None if
         all are ready.
 
@@ -300,18 +300,18 @@ class LocalCluster:
         """
         waiting = None
         for node in nodes:
-            response = await self._ask(node)
+            response = await self._describe_cluster(node)
             if isinstance(response, str):
                 return node, response, True
             if waiting is None and (reason := settled(response)):
                 waiting = node, reason, False
         return waiting
 
-    async def _ask(self, node: NodeId) -> _View | str:
+    async def _describe_cluster(self, node: NodeId) -> _View | str:
         """Return the cluster as a node sees it, or the reason why it does not answer."""
         target = str(self.config.node(node).client_bind)
         try:
-            security = await self._security(node)
+            security = await self._tls_settings(node)
             channel = security.dial(target, node, [("grpc.enable_http_proxy", 0)])
         except CertificateError as error:
             return str(error)
@@ -351,12 +351,12 @@ class LocalCluster:
         pems, _ = read_files(files)
         call = access_pb2_grpc.AccessStub(channel).Login(None, timeout=_LOGIN_SECONDS)
         try:
-            session = await by_certificate(pems, call)
+            session = await log_in_with_certificate(pems, call)
         finally:
             call.cancel()
         return (("authorization", f"Bearer {session.token}"),)
 
-    async def _why_it_waits(self, node: NodeId) -> str:
+    async def _waiting_reason(self, node: NodeId) -> str:
         """Return why a node has not joined the cluster, according to its ``/readyz`` endpoint, or "" if that is
         unknown.
         """
@@ -368,7 +368,7 @@ class LocalCluster:
         address = self.config.node(node).http_bind
         try:
             async with asyncio.timeout(_CALL_SECONDS):
-                security = await self._security(node)
+                security = await self._tls_settings(node)
                 reader, writer = await security.open_http(address.host, address.port)
                 try:
                     writer.write(b"GET /readyz HTTP/1.0\r\n\r\n")
@@ -378,18 +378,18 @@ class LocalCluster:
         except (OSError, CertificateError, TimeoutError):
             return ""
 
-    async def _security(self, node: NodeId) -> Security:
+    async def _tls_settings(self, node: NodeId) -> Security:
         """Return the TLS settings for requests to a node, which use its own certificate. Raises CertificateError."""
         view = self.config.node(node)
         if view.tls_files is None:
             return PLAIN_TEXT
         node_tls = NodeTls(view.tls_files, node, view.cluster.cluster, accepts_both=view.cluster.accepts_both)
-        return await node_tls.toward(str(view.client_bind))
+        return await node_tls.security_for(str(view.client_bind))
 
     def _arguments(self, node: NodeId) -> list[str]:
         return ["-m", "raftmq", "serve", "--node", str(node), "--config", str(self.config_file)]
 
-    def _found(self, node: NodeId) -> tuple[int, str | None]:
+    def _read_pid_file(self, node: NodeId) -> tuple[int, str | None]:
         """Return the pid in a node's pid file, and the configuration file that this process uses (None for a stale
         pid).
 
@@ -413,7 +413,7 @@ class LocalCluster:
             self._statuses[node] = status
         self._pid_file(node).unlink(missing_ok=True)
 
-    async def _ended(self, node: NodeId, pid: int, timeout: float) -> bool:
+    async def _wait_for_exit(self, node: NodeId, pid: int, timeout: float) -> bool:
         """Wait for a process to exit. Returns False if that takes longer than `timeout` seconds."""
         loop = asyncio.get_running_loop()
         deadline = loop.time() + timeout
@@ -451,6 +451,6 @@ def _signal_group(pid: int, number: signal.Signals) -> None:
 
 
 def _refuse_taken_ports(node: NodeConfig) -> None:
-    for address in (address for process in (node, *node.additional_processes) for address in process.binds):
-        if obstacle := process_lookup.obstacle(address):
+    for address in (address for process in (node, *node.additional_processes) for address in process.bind_addresses):
+        if obstacle := process_lookup.bind_problem(address):
             raise SupervisorError(f"node {node.node_id} cannot start: {address} {obstacle}")

@@ -35,24 +35,28 @@ class Verdict:
         return [replace(finding, text=explain(finding)) for finding in self.findings if finding.is_limit]
 
     @property
-    def refused(self) -> list[Finding]:
+    def unaccepted_differences(self) -> list[Finding]:
         return [
             finding
             for finding in self.differences
             if finding.kind not in self.accepted and ALL_KINDS not in self.accepted
         ]
 
-    def summary(self) -> str:
-        names = _some(finding.topic or finding.kind for finding in self.refused)
-        return f"the copy has {output.plural(len(self.refused), 'difference')} from its source, in {names}"
+    def format_summary(self) -> str:
+        names = _format_some_names(finding.topic or finding.kind for finding in self.unaccepted_differences)
+        return (
+            f"the copy has {output.plural(len(self.unaccepted_differences), 'difference')} from its source, in {names}"
+        )
 
     def silent_topics(self) -> str:
-        return f" (no report for {_some(self.confirmation.silent)})" if self.confirmation.silent else ""
+        return f" (no report for {_format_some_names(self.confirmation.silent)})" if self.confirmation.silent else ""
 
     def accept_options(self) -> str:
-        return " ".join(f"--accept {kind}" for kind in sorted({finding.kind for finding in self.refused}))
+        return " ".join(
+            f"--accept {kind}" for kind in sorted({finding.kind for finding in self.unaccepted_differences})
+        )
 
-    def document(self) -> dict[str, object]:
+    def to_json(self) -> dict[str, object]:
         topics = self.confirmation.topics
         return {
             "complete": self.confirmation.is_confirmed and not self.differences,
@@ -64,7 +68,9 @@ class Verdict:
 
     def render(self, *closing: str) -> RenderableType:
         topics, is_confirmed, _ = self.confirmation
-        rows = [(topic.topic, len(topic.partitions), f"{topic.lag:,}", ago(topic.report_age_ms)) for topic in topics]
+        rows = [
+            (topic.topic, len(topic.partitions), f"{topic.lag:,}", format_age(topic.report_age_ms)) for topic in topics
+        ]
         missing = [
             f"{topic.topic}/{partition.partition}: "
             + (
@@ -77,9 +83,9 @@ class Verdict:
             if partition.error or partition.lag
         ]
         lines = [
-            *_section("Not copied yet:", _shortened(missing)),
+            *_section("Not copied yet:", _truncate_lines(missing)),
             *_section("Differences:" if is_confirmed else "Last known differences:", _texts(self.differences)),
-            *_section("Limits of this mirror:", _shortened(_texts(self.limits))),
+            *_section("Limits of this mirror:", _truncate_lines(_texts(self.limits))),
             *self._conclusion(),
             *closing,
         ]
@@ -100,7 +106,7 @@ class Verdict:
             yield f"Everything is copied{until}, apart from the limits above."
 
 
-def ago(age_ms: int | None) -> str:
+def format_age(age_ms: int | None) -> str:
     return "never" if age_ms is None else f"{age_ms / 1000:,.0f} s ago"
 
 
@@ -112,11 +118,11 @@ def _section(title: str, lines: Sequence[str]) -> list[str]:
     return [title, *(f"  {line}" for line in lines)] if lines else []
 
 
-def _shortened(lines: list[str]) -> list[str]:
+def _truncate_lines(lines: list[str]) -> list[str]:
     more = len(lines) - ROWS_SHOWN
     return [*lines[:ROWS_SHOWN], f"and {more:,} more, which --json lists"] if more > 0 else lines
 
 
-def _some(names: Iterable[str]) -> str:
+def _format_some_names(names: Iterable[str]) -> str:
     distinct = sorted(set(names))
     return ", ".join(distinct[:NAMES_SHOWN]) + (" and others" if len(distinct) > NAMES_SHOWN else "")

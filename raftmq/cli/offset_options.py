@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Literal
 import typer
 
 from raftmq.cli.exit_codes import CommandError, ExitCode, explain
-from raftmq.cli.time_options import meant_by, time_of
+from raftmq.cli.time_options import guess_iso_time, parse_time
 from raftmq.errors import OffsetOutOfRange
 
 if TYPE_CHECKING:
@@ -33,11 +33,11 @@ def start_of(text: str, now: datetime, option: str = "--from") -> Position:
     if text.isdecimal():
         return int(text)
     with contextlib.suppress(ValueError, OverflowError):
-        return time_of(text, now, ahead=False)
+        return parse_time(text, now, ahead=False)
     raise typer.BadParameter(f"'{text}' is not an offset, a time, 'earliest' or 'latest'", param_hint=option)
 
 
-def now_of(client: Client) -> datetime:
+def cluster_time(client: Client) -> datetime:
     """Return the cluster's time, on which relative times such as 15m are based, since the local clock may be wrong."""
     return datetime.fromtimestamp(client.time_ms() / 1000, UTC)
 
@@ -55,7 +55,7 @@ async def check_reached(
     bounds = await client.list_offsets(topic, partitions or None)
     end = max(partition.high_watermark for partition in bounds)
     if position > end:
-        raise _beyond(position, end, topic, option)
+        raise _offset_out_of_range_error(position, end, topic, option)
 
 
 def explain_out_of_range(error: OffsetOutOfRange, begin: Position, topics: Sequence[str], group: str) -> CommandError:
@@ -65,7 +65,7 @@ def explain_out_of_range(error: OffsetOutOfRange, begin: Position, topics: Seque
     if not start or not end:
         return explained
     if isinstance(begin, int) and begin > int(end):
-        return _beyond(begin, int(end), topics[0], "--from")
+        return _offset_out_of_range_error(begin, int(end), topics[0], "--from")
     topic = topics[0] if len(topics) == 1 else "TOPIC"
     go_on = f"'raftmq group reset {quote(group)} --topic {topic} --to earliest'" if group else "--from earliest"
     return CommandError(
@@ -75,8 +75,8 @@ def explain_out_of_range(error: OffsetOutOfRange, begin: Position, topics: Seque
     )
 
 
-def _beyond(offset: int, end: int, topic: str, option: str) -> CommandError:
-    time = meant_by(str(offset))
+def _offset_out_of_range_error(offset: int, end: int, topic: str, option: str) -> CommandError:
+    time = guess_iso_time(str(offset))
     return CommandError(
         f"{option}: there is no offset {offset} in topic {topic}, which ends at {end}",
         hint=f"{f'if you meant a time, write {time}; ' if time else ''}use 'latest' for the end of the topic",
@@ -112,7 +112,7 @@ class OffsetRanges:
 
     def describe(self, topic: str, partition: int) -> str:
         """Format offsets as `` at offset 3`` or `` at offsets 3 to 5, 9``, or as "" if there are none."""
-        runs = self._merged(topic, partition)
+        runs = self._merge_ranges(topic, partition)
         if not runs:
             return ""
         shown = ", ".join(str(first) if first == last else f"{first} to {last}" for first, last in runs[:RUNS_SHOWN])
@@ -120,15 +120,15 @@ class OffsetRanges:
         is_one = len(runs) == 1 and runs[0][0] == runs[0][1]
         return f" at offset{'' if is_one else 's'} {shown}{f' and {left:,} more, which --json lists' if left else ''}"
 
-    def document(self) -> list[dict[str, object]]:
+    def to_json(self) -> list[dict[str, object]]:
         """Return the collected offsets as a list of ranges per topic and partition, for ``--json``."""
         return [
             {"topic": topic, "partition": partition, "first_offset": first, "last_offset": last}
             for topic, partition in sorted(self._runs)
-            for first, last in self._merged(topic, partition)
+            for first, last in self._merge_ranges(topic, partition)
         ]
 
-    def _merged(self, topic: str, partition: int) -> list[tuple[int, int]]:
+    def _merge_ranges(self, topic: str, partition: int) -> list[tuple[int, int]]:
         merged: list[tuple[int, int]] = []
         for first, last in sorted(self._runs.get((topic, partition), ())):
             if merged and first <= merged[-1][1] + 1:

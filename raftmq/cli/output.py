@@ -26,7 +26,7 @@ class _Console(Console):
 
         A reader that exits early (`| head`) must not stop a node, or make an intact disk appear damaged.
         """
-        let_go(self.file)
+        discard_output(self.file)
 
 
 # Without a terminal, nothing is wrapped or truncated, so that grep works. `:x:` in a key must not become an emoji.
@@ -34,20 +34,20 @@ console = _Console(highlight=False, emoji=False, width=None if sys.stdout.isatty
 notices = _Console(stderr=True, highlight=False, emoji=False)
 
 
-def let_go(stream: IO[Any]) -> None:
+def discard_output(stream: IO[Any]) -> None:
     """Redirect a stream whose pipe is broken to /dev/null, so that flushing it at exit does not fail again."""
     nowhere = os.open(os.devnull, os.O_WRONLY)
     os.dup2(nowhere, stream.fileno())
     os.close(nowhere)
 
 
-def complain(message: str, hint: str = "") -> None:
+def print_error(message: str, hint: str = "") -> None:
     notices.print(f"[bold red]error:[/] {escape(message)}", soft_wrap=True)
     if hint:
         notices.print(f"[dim]{escape(hint)}[/]", soft_wrap=True)
 
 
-def notice(message: str) -> None:
+def print_notice(message: str) -> None:
     notices.print(escape(message), soft_wrap=True)
 
 
@@ -62,13 +62,13 @@ def size(count: int) -> str:
     return f"{count / unit:,.1f} {name}"
 
 
-def nodes(numbers: Iterable[int]) -> str:
+def format_nodes(numbers: Iterable[int]) -> str:
     """Format node numbers for a message, as in "node 1" or "nodes 1, 2"."""
     ordered = sorted(numbers)
     return f"node{'' if len(ordered) == 1 else 's'} {', '.join(map(str, ordered))}"
 
 
-def span(first: int, after: int) -> str:
+def format_range(first: int, after: int) -> str:
     """Format the half-open range [first, after) as "3 .. 7", or as "none" if it is empty."""
     return "none" if first == after else f"{first} .. {after - 1}"
 
@@ -81,7 +81,7 @@ def stack(*renderables: RenderableType) -> RenderableType:
     return Group(*renderables)
 
 
-def say(text: str) -> None:
+def print_text(text: str) -> None:
     """Print plain text to standard output, without interpreting brackets as Rich markup."""
     console.print(text, markup=False)
 
@@ -109,7 +109,7 @@ def show_list(
     elif items:
         show(table("", columns, map(row, items)))
     else:
-        notice(nothing)
+        print_notice(nothing)
 
 
 def show_json(document: object) -> None:

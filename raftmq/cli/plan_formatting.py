@@ -24,7 +24,10 @@ def summary(plan: OperationPlan) -> str:
             verb = "move"
         else:
             verb = "remove"
-        return f"{output.plural(len(plan.moves), 'replica')} to {verb}, {output.size(size)}, {_about(plan.duration_ms)}"
+        return (
+            f"{output.plural(len(plan.moves), 'replica')} to {verb}, {output.size(size)}, "
+            f"{_format_estimate(plan.duration_ms)}"
+        )
     leaders = sum(max(0, share.leaders_after - share.leaders) for share in plan.shares)
     return "no replica to move" + (f", {output.plural(leaders, 'leader')} to change" if leaders else "")
 
@@ -52,7 +55,7 @@ def tables(plan: OperationPlan) -> RenderableType:
     return output.stack(*tables)
 
 
-def afterwards(operation: OperationDescription) -> str:
+def next_steps_hint(operation: OperationDescription) -> str:
     """Return a hint with the commands that undo a cluster operation or, for a new node, rebalance onto it, or ""."""
     plan = operation.plan
     node = operation.node_id
@@ -74,7 +77,7 @@ def _change(before: str, after: str) -> str:
     return before if before == after else f"{before} -> {after}"
 
 
-def _about(milliseconds: int) -> str:
+def _format_estimate(milliseconds: int) -> str:
     """Format an estimated duration in a suitable unit."""
     seconds = milliseconds / 1000
     for least, size, unit in _DURATIONS:

@@ -13,7 +13,7 @@ from raftmq.config import Address
 _LISTEN = "0A"  # the kernel's number of the TCP state, as /proc/net/tcp prints it
 
 
-def obstacle(address: Address) -> str:
+def bind_problem(address: Address) -> str:
     """Return why an address cannot be bound, as a phrase to append to the address, or "" if it is available."""
     family = socket.AF_INET6 if ":" in address.host else socket.AF_INET
     with socket.socket(family, socket.SOCK_STREAM) as probe:
@@ -29,12 +29,12 @@ def obstacle(address: Address) -> str:
                 return "is not an address of this machine: start that node on its own host, with 'raftmq serve'"
             if error.errno != errno.EADDRINUSE:
                 return f"cannot be listened on: {error.strerror}"
-            by = holder(address.port) or "a process of another user"
+            by = describe_port_owner(address.port) or "a process of another user"
             return f"is taken by {by}. Stop that process or give the node other ports in the configuration"
     return ""
 
 
-def holder(port: int) -> str | None:
+def describe_port_owner(port: int) -> str | None:
     """Describe the process that listens on a TCP port, as in ``pid 123 (python -m something)``.
 
     Returns None if it belongs to another user, or if there is no /proc.

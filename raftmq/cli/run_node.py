@@ -94,7 +94,7 @@ def run(node_id: int | None, config: Path | None, options: Sequence[str] = ()) -
         from raftmq.cli import exit_codes, output
 
         explained = exit_codes.explain(error)
-        output.complain(explained.message, explained.hint)
+        output.print_error(explained.message, explained.hint)
         return server.EXIT_REFUSED
     if exit_status == server.EXIT_NOT_YET:
         _name_holders(node)
@@ -167,8 +167,8 @@ def _name_holders(host: NodeConfig) -> None:
     from raftmq.cli import output, process_lookup
 
     for port in (port for node in (host, *host.additional_processes) for port in node.entry.ports.values()):
-        if by := process_lookup.holder(port):
-            output.complain(
+        if by := process_lookup.describe_port_owner(port):
+            output.print_error(
                 f"port {port} is taken by {by}",
                 "stop that process, or give the node other ports. If the process is this same node and does not "
                 "respond, it is safe to stop it with 'kill -9'",

@@ -14,7 +14,7 @@ from urllib.parse import quote
 from google.protobuf.json_format import MessageToDict
 
 from raftmq.cli.commands.consume import bytes_field
-from raftmq.mirror.record_comparison import Unmatched
+from raftmq.mirror.record_comparison import UnmatchedRecord
 from raftmq.node.storage.atomic_file import atomic_file
 from raftmq.node.storage.sync_checkpoint import sync_directory
 from raftmq.v1 import exchanges_pb2
@@ -42,14 +42,14 @@ class FileArchive:
         self._parent = parent.absolute()
         self._directory: Path | None = None
 
-    async def save_records(self, topic: str, records: AsyncIterator[Unmatched]) -> None:
+    async def save_records(self, topic: str, records: AsyncIterator[UnmatchedRecord]) -> None:
         with ExitStack() as stack:
             writers: dict[str, _Write] = {}
             async for unmatched in records:
                 name = DIVERGED if unmatched.has_diverged else REMOVED
                 if name not in writers:
                     writers[name] = stack.enter_context(self._writer(topic, name))
-                writers[name](_document(topic, unmatched))
+                writers[name](_record_to_json(topic, unmatched))
 
     def save_bindings(self, topic: str, bindings: Sequence[exchanges_pb2.BindRequest]) -> None:
         if bindings:
@@ -80,7 +80,7 @@ class FileArchive:
         return folder
 
 
-def _document(topic: str, unmatched: Unmatched) -> dict[str, object]:
+def _record_to_json(topic: str, unmatched: UnmatchedRecord) -> dict[str, object]:
     record = unmatched.record
     options = {name: getattr(record, name) for name in ("deliver_at_ms", "expires_at_ms", "priority")}
     return {

@@ -37,7 +37,7 @@ CompactOption = Annotated[
 ]
 
 
-def changes_of(schema: Schema[Any], words: Iterable[str]) -> dict[str, Value]:
+def parse_changes(schema: Schema[Any], words: Iterable[str]) -> dict[str, Value]:
     """Parse ``NAME=VALUE`` words. Raises typer.BadParameter."""
     try:
         return schema.parse(words)
@@ -45,7 +45,7 @@ def changes_of(schema: Schema[Any], words: Iterable[str]) -> dict[str, Value]:
         raise typer.BadParameter(str(error)) from None
 
 
-def _number(name: str, text: str) -> int:
+def _parse_positive_int(name: str, text: str) -> int:
     """Parse a positive integer. Raises typer.BadParameter."""
     if not (text.isascii() and text.isdecimal() and int(text)):
         raise typer.BadParameter(f"{name} must be a positive integer, not '{text}'")
@@ -66,7 +66,7 @@ def with_topic_settings(function: Callable[..., Any]) -> Callable[..., Any]:
         for word in tuple(settings or ()):
             name, _, text = word.partition("=")
             if (option := "replicas" if name == "replication_factor" else name) in numbers:
-                options[option] = _number(name, text)
+                options[option] = _parse_positive_int(name, text)
                 settings = [other for other in settings or () if other != word]
         if options.pop("compact"):
             settings = ["cleanup_policy=compact", *(settings or ())]
@@ -76,7 +76,7 @@ def with_topic_settings(function: Callable[..., Any]) -> Callable[..., Any]:
             for name, text in texts.items()
             if text is not None
         ]
-        return function(*args, changes=changes_of(TOPIC_SETTINGS, [*(settings or ()), *named]), **options)
+        return function(*args, changes=parse_changes(TOPIC_SETTINGS, [*(settings or ()), *named]), **options)
 
     added = {"settings": SettingsArgument, "compact": CompactOption}
     added |= {option: _option(TOPIC_SETTINGS[name], option) for name, option in TOPIC_OPTIONS.items()}

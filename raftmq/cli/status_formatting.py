@@ -11,7 +11,7 @@ from rich.markup import escape
 from rich.text import Text
 
 from raftmq.cli import output
-from raftmq.cli.commands.cluster_operations import held_back
+from raftmq.cli.commands.cluster_operations import upgrade_hold_message
 from raftmq.client.types import (
     ClusterNodeDescription,
     ClusterVersion,
@@ -22,9 +22,9 @@ from raftmq.client.types import (
 from raftmq.health.assessment import Health as Health
 from raftmq.health.assessment import Level as Level
 from raftmq.health.assessment import Snapshot as Snapshot
-from raftmq.health.assessment import client_certificates, numbers, warnings
+from raftmq.health.assessment import client_certificates, format_numbers, warnings
 from raftmq.health.assessment import health as health
-from raftmq.health.assessment import unready as unready
+from raftmq.health.assessment import unready_reasons as unready_reasons
 from raftmq.health.tls_migration import missing_rules, progress
 
 _NEW_CLUSTER = 1
@@ -51,7 +51,10 @@ def render(snapshot: Snapshot, *, by_process: bool = False) -> RenderableType:
     groups = [[process] for host in hosts for process in host] if by_process else hosts
     rows = [_node_row(snapshot, processes) for processes in groups]
     outsiders = sorted({*snapshot.silent, *snapshot.views} - {node.info.node_id for node in cluster.nodes})
-    rows += [(node, *("-",) * 2, _state(snapshot, node), *("-",) * 5, _software(snapshot, node)) for node in outsiders]
+    rows += [
+        (node, *("-",) * 2, _format_absent_state(snapshot, node), *("-",) * 5, _format_version(snapshot, node))
+        for node in outsiders
+    ]
     parts.append(output.table(f"cluster {cluster.name}", NODE_COLUMNS, rows, markup=True))
     if cluster.topics:
         parts.append(Text())
@@ -87,12 +90,12 @@ def _node_row(snapshot: Snapshot, processes: Sequence[ClusterNodeDescription]) -
         sum(process.led_partitions for process in processes),
         sum(process.replicas for process in processes),
         node.boot_count,
-        _disk(node.disk),
-        _software(snapshot, number),
+        _format_disk_level(node.disk),
+        _format_version(snapshot, number),
     )
 
 
-def _software(snapshot: Snapshot, node: int) -> str:
+def _format_version(snapshot: Snapshot, node: int) -> str:
     """Return the version of raftmq that a node reports. To fit 80 columns, a development build has only its hash."""
     if node not in snapshot.views:
         return "?"
@@ -115,7 +118,7 @@ def version_line(version: ClusterVersion, nodes: Sequence[ClusterNodeDescription
     ]
     line = f"cluster version {version.version}"
     if version.hold is not None:
-        return f"{line}; {held_back(version.hold)}"
+        return f"{line}; {upgrade_hold_message(version.hold)}"
     if version.newest > version.version:
         waits_for = f"version {version.newest} waits for {', '.join(waits) or 'the controller'}"
         return f"{line}; {waits_for}; until it is enabled, nodes can be rolled back to their previous release"
@@ -127,7 +130,9 @@ PARTITION_COLUMNS = ("topic", "#partition", "#leader", "#epoch", "replicas", "in
 
 def partition_row(topic: TopicDescription, partition: PartitionDescription, snapshot: Snapshot) -> tuple[object, ...]:
     returning = [
-        (node, word) for node in partition.replicas if (word := snapshot.returning(topic.name, partition, node))
+        (node, word)
+        for node in partition.replicas
+        if (word := snapshot.out_of_sync_reason(topic.name, partition, node))
     ]
     lags = ((node, snapshot.lag(topic.name, partition.partition, node)) for node in partition.replicas)
     return (
@@ -135,8 +140,8 @@ def partition_row(topic: TopicDescription, partition: PartitionDescription, snap
         partition.partition,
         "[red]none[/]" if partition.leader is None else partition.leader,
         partition.leader_epoch,
-        numbers(partition.replicas),
-        numbers(tuple(node for node in partition.in_sync if node not in dict(returning))) or "?",
+        format_numbers(partition.replicas),
+        format_numbers(tuple(node for node in partition.in_sync if node not in dict(returning))) or "?",
         ", ".join(f"[yellow]{node}: {word}[/]" for node, word in returning) or "-",
         ", ".join(f"{node}: {lag:,}" for node, lag in lags if lag) or "0",
     )
@@ -186,18 +191,18 @@ def _host_state(states: Sequence[str]) -> str:
 
 def _node_state(snapshot: Snapshot, node: ClusterNodeDescription) -> str:
     if node.info.node_id in snapshot.silent:
-        return _state(snapshot, node.info.node_id)
+        return _format_absent_state(snapshot, node.info.node_id)
     if node.leaving:
         return "[yellow]drained[/]"
     return "[yellow]fenced[/]" if node.info.fenced else "[green]up[/]"
 
 
-def _state(snapshot: Snapshot, node: int) -> str:
+def _format_absent_state(snapshot: Snapshot, node: int) -> str:
     """Return the state of a node that does not respond, or that does not belong to the cluster."""
     if node in snapshot.away:
         return "[red]no answer[/]"
     return "[yellow]running, no answer[/]" if node in snapshot.silent else "[yellow]not a member[/]"
 
 
-def _disk(level: str) -> str:
+def _format_disk_level(level: str) -> str:
     return {"ample": "ok", "low": "[yellow]low[/]", "full": "[red]full[/]"}.get(level, level or "?")

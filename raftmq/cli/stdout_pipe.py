@@ -34,10 +34,10 @@ async def write_taken(lines: bytes) -> None:
     polled.register(end, select.POLLOUT)
     left = memoryview(lines)
     while left:
-        await _until(lambda: bool(polled.poll(0)))
+        await _poll_until(lambda: bool(polled.poll(0)))
         left = left[os.write(end, left[:AT_ONCE_BYTES]) :]
     if stat.S_ISFIFO(os.fstat(end).st_mode):
-        await _until(lambda: _is_taken(end, polled))
+        await _poll_until(lambda: _is_taken(end, polled))
 
 
 def _is_taken(pipe: int, polled: select.poll) -> bool:
@@ -47,7 +47,7 @@ def _is_taken(pipe: int, polled: select.poll) -> bool:
     return int.from_bytes(unread, sys.byteorder) <= AT_ONCE_BYTES
 
 
-async def _until(is_so: Callable[[], bool]) -> None:
+async def _poll_until(is_so: Callable[[], bool]) -> None:
     wait_s = WAIT_MIN_S
     while not is_so():
         await asyncio.sleep(wait_s)

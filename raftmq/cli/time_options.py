@@ -29,12 +29,12 @@ class When(NamedTuple):
     milliseconds: int
     from_now: bool
 
-    def at(self, now_ms: int) -> int:
+    def to_unix_ms(self, now_ms: int) -> int:
         """Return this time in Unix milliseconds. `now_ms` is the cluster's time, as the local clock may be wrong."""
         return now_ms + self.milliseconds if self.from_now else self.milliseconds
 
 
-def time_of(text: str, now: datetime, *, ahead: bool) -> datetime:
+def parse_time(text: str, now: datetime, *, ahead: bool) -> datetime:
     """Parse a time; the result has a time zone. Raises ValueError, OverflowError.
 
     With `ahead`, a span such as 15m is counted forwards from `now`, and otherwise backwards.
@@ -49,10 +49,10 @@ def time_of(text: str, now: datetime, *, ahead: bool) -> datetime:
         # Python would read 08.30 as a fraction of a second, and 08-05 as a time zone.
         raise ValueError(text)
     parsed = datetime.fromisoformat(text)
-    return _shown_at(parsed) if parsed.tzinfo is None else parsed.astimezone(UTC)
+    return _local_to_utc(parsed) if parsed.tzinfo is None else parsed.astimezone(UTC)
 
 
-def _shown_at(local: datetime) -> datetime:
+def _local_to_utc(local: datetime) -> datetime:
     """Convert a local time to UTC. A time that daylight saving time skips maps to the moment of the clock change, and
     a time that it repeats maps to the first occurrence.
 
@@ -70,7 +70,7 @@ def when_option(text: str | None, option: str) -> When | None:
     epoch = datetime.fromtimestamp(0, UTC)
     if text is not None and _SPAN.fullmatch(text):
         with contextlib.suppress(OverflowError):
-            return When((time_of(text, epoch, ahead=True) - epoch) // timedelta(milliseconds=1), from_now=True)
+            return When((parse_time(text, epoch, ahead=True) - epoch) // timedelta(milliseconds=1), from_now=True)
     moment = time_option(text, option, ahead=True)
     return None if moment is None else When((moment - epoch) // timedelta(milliseconds=1), from_now=False)
 
@@ -80,15 +80,15 @@ def time_option(text: str | None, option: str, *, ahead: bool = False, now: date
     if text is None:
         return None
     try:
-        return time_of(text, now or datetime.now(UTC), ahead=ahead)
+        return parse_time(text, now or datetime.now(UTC), ahead=ahead)
     except (ValueError, OverflowError):
-        example = meant_by(text) or "2026-01-31T08:00"
+        example = guess_iso_time(text) or "2026-01-31T08:00"
         raise typer.BadParameter(
             f"'{text}' is not a valid time: use {example}, or a duration such as 90s, 15m, 2h or 7d", param_hint=option
         ) from None
 
 
-def meant_by(digits: str) -> str:
+def guess_iso_time(digits: str) -> str:
     """Interpret a bare number as a timestamp or date, and return it in ISO 8601 as a suggestion, or "" if it is
     neither.
 
@@ -106,7 +106,7 @@ def meant_by(digits: str) -> str:
     return text if moment.year in _YEARS else ""
 
 
-def span(milliseconds: int) -> str:
+def format_duration(milliseconds: int) -> str:
     """Format a duration in the largest unit that represents it exactly, as in 7d, 90s or 1500 ms."""
     seconds, rest = divmod(milliseconds, 1000)
     if rest or not seconds:
@@ -114,6 +114,6 @@ def span(milliseconds: int) -> str:
     return next(f"{seconds // size}{unit}" for unit, size in reversed(_SECONDS.items()) if seconds % size == 0)
 
 
-def moment(milliseconds: int) -> str:
+def format_timestamp(milliseconds: int) -> str:
     """Format a Unix timestamp in milliseconds as UTC, to the second."""
     return datetime.fromtimestamp(milliseconds / 1000, UTC).isoformat(timespec="seconds")

@@ -9,7 +9,7 @@ from raftmq.client.tracing import find
 Plain = TypeVar("Plain")
 
 
-def traced(plain: type[Plain]) -> type[Plain]:
+def traced_class(plain: type[Plain]) -> type[Plain]:
     """Return the traced subclass of `plain` if the application uses OpenTelemetry, and `plain` itself otherwise."""
     if find() is None:
         return plain

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Iterable, Sequence
 from dataclasses import asdict, dataclass, field
 
-from raftmq.client._net.protobuf_conversion import checked
+from raftmq.client._net.protobuf_conversion import validating_constructor
 from raftmq.client._net.router import DEFAULT_TIMEOUT_MS, ClientPart
 from raftmq.common import rpc_methods
 from raftmq.common.auth import roles
@@ -14,7 +14,7 @@ from raftmq.common.auth.acl_rules import (
     Operation,
     Resource,
     Rule,
-    names,
+    operation_names,
     rights,
     rule_from_proto,
     rule_to_proto,
@@ -29,7 +29,7 @@ from raftmq.v1 import access_pb2, rules_pb2
 REQUEST_MAX = 1_000
 """The maximum number of rules that a node accepts in one request."""
 RESOURCES = tuple(resource.name.lower() for resource in Resource)
-OPERATIONS = tuple(names(sum(Operation)))
+OPERATIONS = tuple(operation_names(sum(Operation)))
 
 
 @dataclass(frozen=True, slots=True)
@@ -118,7 +118,7 @@ class RuleAdmin(ClientPart):
 
     async def list_rules(self, user: str = "", *, timeout_ms: int = DEFAULT_TIMEOUT_MS) -> AccessRules:
         """Return all rules, or those that apply to `user`. Every user may list their own."""
-        request = checked(rules_pb2.ListRulesRequest)(user=user, include_bindings=True)
+        request = validating_constructor(rules_pb2.ListRulesRequest)(user=user, include_bindings=True)
         response = await self._read(rpc_methods.LIST_RULES, request, timeout_ms)
         return AccessRules(_from_proto(response.rules), response.are_enforced, tuple(response.administrators))
 
@@ -146,7 +146,9 @@ class RuleAdmin(ClientPart):
 
 def from_rule(rule: Rule) -> AccessRule:
     resource = rule.resource.name.lower()
-    return AccessRule(rule.user, resource, rule.name, tuple(names(rule.allow)), tuple(names(rule.deny)))
+    return AccessRule(
+        rule.user, resource, rule.name, tuple(operation_names(rule.allow)), tuple(operation_names(rule.deny))
+    )
 
 
 def to_rule(rule: AccessRule) -> Rule:
@@ -210,14 +212,14 @@ class Users(ClientPart):
         With `replace`, change the password of an existing user instead. Raises AlreadyExists, NotFound or
         InvalidArgument.
         """
-        request = checked(access_pb2.SetUserRequest)(name=name, replace=replace)
+        request = validating_constructor(access_pb2.SetUserRequest)(name=name, replace=replace)
         for verifier in verifiers:
             request.verifiers.add(**asdict(verifier))
         await self._write(rpc_methods.SET_USER, request, timeout_ms)
 
     async def delete(self, name: str, *, timeout_ms: int = DEFAULT_TIMEOUT_MS) -> None:
         """Delete a user, and invalidate the user's sessions and access keys. Raises NotFound."""
-        request = checked(access_pb2.DeleteUserRequest)(name=name)
+        request = validating_constructor(access_pb2.DeleteUserRequest)(name=name)
         await self._write(rpc_methods.DELETE_USER, request, timeout_ms)
 
     async def add_key(self, user: str, *, timeout_ms: int = DEFAULT_TIMEOUT_MS) -> AccessKey:
@@ -225,18 +227,18 @@ class Users(ClientPart):
 
         Raises PreconditionFailed if the user already has ten keys, or the nodes have no seed.
         """
-        request = checked(access_pb2.CreateAccessKeyRequest)(user=user)
+        request = validating_constructor(access_pb2.CreateAccessKeyRequest)(user=user)
         response = await self._write(rpc_methods.CREATE_ACCESS_KEY, request, timeout_ms)
         return _key(response.key, response.secret)
 
     async def withdraw_key(self, key_id: str, *, timeout_ms: int = DEFAULT_TIMEOUT_MS) -> None:
         """Revoke an access key, with a short delay on lagging nodes. Raises NotFound."""
-        request = checked(access_pb2.DeleteAccessKeyRequest)(key_id=key_id)
+        request = validating_constructor(access_pb2.DeleteAccessKeyRequest)(key_id=key_id)
         await self._write(rpc_methods.DELETE_ACCESS_KEY, request, timeout_ms)
 
     async def list_keys(self, user: str = "", *, timeout_ms: int = DEFAULT_TIMEOUT_MS) -> tuple[AccessKey, ...]:
         """Return the access keys of `user`, or of all users, without secrets. Every user may list their own."""
-        request = checked(access_pb2.ListAccessKeysRequest)(user=user)
+        request = validating_constructor(access_pb2.ListAccessKeysRequest)(user=user)
         response = await self._read(rpc_methods.LIST_ACCESS_KEYS, request, timeout_ms)
         return tuple(map(_key, response.keys))
 

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from typing import Any, Unpack
 
 from raftmq.client._net import protobuf_conversion
-from raftmq.client._net.protobuf_conversion import checked, to_duration, unknown_option
+from raftmq.client._net.protobuf_conversion import to_duration, unknown_option_error, validating_constructor
 from raftmq.client._net.router import DEFAULT_TIMEOUT_MS
 from raftmq.client.access_rules import RuleAdmin
 from raftmq.client.queue_admin import settings_to_proto
@@ -35,7 +35,7 @@ _OPTION_SYNONYMS = {
 """Maps the option names of other clients and of the command line to this client's names."""
 
 
-def _given(parameters: Mapping[str, Any], method: Callable[..., object]) -> dict[str, Value]:
+def _explicit_settings(parameters: Mapping[str, Any], method: Callable[..., object]) -> dict[str, Value]:
     """Return the topic settings among the arguments of `method`, without those that are None.
 
     Raises InvalidArgument for a keyword argument that is neither a parameter nor a setting.
@@ -47,11 +47,11 @@ def _given(parameters: Mapping[str, Any], method: Callable[..., object]) -> dict
             options = dict.fromkeys(
                 option for option in (*inspect.signature(method).parameters, *names) if option != "settings"
             )
-            raise unknown_option(name, method.__name__, options, _OPTION_SYNONYMS)
+            raise unknown_option_error(name, method.__name__, options, _OPTION_SYNONYMS)
     return {name: arguments[name] for name in names if arguments.get(name) is not None}
 
 
-def _chosen(given: Mapping[str, Value]) -> dict[str, Value]:
+def _non_default_settings(given: Mapping[str, Value]) -> dict[str, Value]:
     """Return only the settings that differ from the defaults, since older nodes may not know them all."""
     return {
         name: value
@@ -72,9 +72,9 @@ class NewTopic:
     queue_groups: Mapping[str, QueueSettings] = field(default_factory=dict)
 
 
-def _creation(topic: NewTopic, validate_only: bool, timeout_ms: int) -> admin_pb2.CreateTopicRequest:
+def _create_topic_request(topic: NewTopic, validate_only: bool, timeout_ms: int) -> admin_pb2.CreateTopicRequest:
     """Build the request that creates `topic`. Raises InvalidArgument."""
-    request = checked(admin_pb2.CreateTopicRequest)(
+    request = validating_constructor(admin_pb2.CreateTopicRequest)(
         name=topic.name,
         partitions=topic.partitions,
         replication_factor=topic.replication_factor,
@@ -85,7 +85,9 @@ def _creation(topic: NewTopic, validate_only: bool, timeout_ms: int) -> admin_pb
     if not isinstance(topic.queue_groups, Mapping):
         raise InvalidArgument('must map names to settings, as in {"work": QueueSettings()}', field="queue_groups")
     for name, settings in topic.queue_groups.items():
-        request.queue_groups.append(checked(admin_pb2.NewQueueGroup)(name=name, settings=settings_to_proto(settings)))
+        request.queue_groups.append(
+            validating_constructor(admin_pb2.NewQueueGroup)(name=name, settings=settings_to_proto(settings))
+        )
     return request
 
 
@@ -139,10 +141,10 @@ class Admin(RuleAdmin, VirtualHostAdmin):
 
         Raises InvalidArgument, naming the field, and Unavailable or DeadlineExceeded, with the outcome.
         """
-        given = _given(locals(), self.create_topic)
-        chosen = _chosen(given) | ({} if retention_ms is None else {"retention_ms": retention_ms})
+        given = _explicit_settings(locals(), self.create_topic)
+        chosen = _non_default_settings(given) | ({} if retention_ms is None else {"retention_ms": retention_ms})
         topic = NewTopic(name, partitions, replication_factor, chosen, queue_groups or {})
-        request = _creation(topic, validate_only, timeout_ms)
+        request = _create_topic_request(topic, validate_only, timeout_ms)
         try:
             response = await self._write(rpc_methods.CREATE_TOPIC, request, timeout_ms)
         except AlreadyExists:
@@ -180,7 +182,7 @@ class Admin(RuleAdmin, VirtualHostAdmin):
                 "must be a list of names or of NewTopic; use create_topic for a single name", field="topics"
             )
         wanted = [NewTopic(topic) if isinstance(topic, str) else topic for topic in topics]
-        requests = [_creation(topic, validate_only, timeout_ms) for topic in wanted]
+        requests = [_create_topic_request(topic, validate_only, timeout_ms) for topic in wanted]
         results: list[admin_pb2.CreateTopicResult] = []
         for first in range(0, len(requests), TOPICS_AT_ONCE):
             request = admin_pb2.CreateTopicsRequest(topics=requests[first : first + TOPICS_AT_ONCE])
@@ -247,8 +249,8 @@ class Admin(RuleAdmin, VirtualHostAdmin):
 
         Raises UnknownTopic, InvalidArgument naming the field, UnexpectedVersion, and the errors of `create_topic`.
         """
-        changes = _given(locals(), self.alter_topic)
-        request = checked(admin_pb2.AlterTopicRequest)(
+        changes = _explicit_settings(locals(), self.alter_topic)
+        request = validating_constructor(admin_pb2.AlterTopicRequest)(
             name=name,
             partitions=partitions,
             replication_factor=replication_factor,
@@ -263,7 +265,7 @@ class Admin(RuleAdmin, VirtualHostAdmin):
 
     async def delete_topic(self, name: str, *, timeout_ms: int = DEFAULT_TIMEOUT_MS) -> None:
         """Delete a topic with all its records. Raises UnknownTopic, and the errors of `create_topic`."""
-        request = checked(admin_pb2.DeleteTopicRequest)(name=name)
+        request = validating_constructor(admin_pb2.DeleteTopicRequest)(name=name)
         response = await self._write(rpc_methods.DELETE_TOPIC, request, timeout_ms)
         if not self._router.metadata.learn(name, None, response.metadata_version):
             await self._router.refresh_quietly()
@@ -282,7 +284,9 @@ class Admin(RuleAdmin, VirtualHostAdmin):
         """
         starts: dict[int, int] = {}
         for partition, offset in sorted(before.items()):
-            request = checked(admin_pb2.DeleteRecordsRequest)(topic=topic, partition=partition, before_offset=offset)
+            request = validating_constructor(admin_pb2.DeleteRecordsRequest)(
+                topic=topic, partition=partition, before_offset=offset
+            )
             request.timeout.CopyFrom(to_duration(min(timeout_ms, LEADERS_TIMEOUT_MS)))
             response = await self._router.to_any(
                 rpc_methods.DELETE_RECORDS, request, timeout_ms=timeout_ms, judge=may_retry_read
@@ -302,7 +306,7 @@ class Admin(RuleAdmin, VirtualHostAdmin):
 
         With `touch`, the call counts as reading the topic, which restarts its `unused_ms` timer.
         """
-        request = checked(admin_pb2.DescribeTopicRequest)(name=name, touch=touch)
+        request = validating_constructor(admin_pb2.DescribeTopicRequest)(name=name, touch=touch)
         response = await self._read(rpc_methods.DESCRIBE_TOPIC, request, timeout_ms)
         return protobuf_conversion.topic(response.topic)
 
@@ -324,7 +328,7 @@ class Admin(RuleAdmin, VirtualHostAdmin):
         Raises UnknownTopic, UnknownPartition and InvalidArgument.
         """
         producers: list[ProducerDescription] = []
-        request = checked(broker_pb2.DescribeProducersRequest)(
+        request = validating_constructor(broker_pb2.DescribeProducersRequest)(
             topic=topic, partitions=partitions, producer_id=producer_id
         )
         while limit is None or len(producers) < limit:
@@ -362,17 +366,19 @@ class Admin(RuleAdmin, VirtualHostAdmin):
 
         Raises InvalidArgument, naming the field.
         """
-        quota = checked(admin_pb2.Quota)(
+        quota = validating_constructor(admin_pb2.Quota)(
             client_id=client_id,
             produce_bytes_per_s=produce_bytes_per_s,
             fetch_bytes_per_s=fetch_bytes_per_s,
             requests_per_s=requests_per_s,
         )
-        await self._write(rpc_methods.SET_QUOTA, checked(admin_pb2.SetQuotaRequest)(quota=quota), timeout_ms)
+        await self._write(
+            rpc_methods.SET_QUOTA, validating_constructor(admin_pb2.SetQuotaRequest)(quota=quota), timeout_ms
+        )
 
     async def delete_quota(self, client_id: str, *, timeout_ms: int = DEFAULT_TIMEOUT_MS) -> None:
         """Delete a client's quota, so that the default quota ("") applies, if there is one. Raises NotFound."""
-        request = checked(admin_pb2.DeleteQuotaRequest)(client_id=client_id)
+        request = validating_constructor(admin_pb2.DeleteQuotaRequest)(client_id=client_id)
         await self._write(rpc_methods.DELETE_QUOTA, request, timeout_ms)
 
     async def list_quotas(self, *, timeout_ms: int = DEFAULT_TIMEOUT_MS) -> tuple[QuotaDescription, ...]:

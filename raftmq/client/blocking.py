@@ -66,7 +66,7 @@ Made = TypeVar("Made", bound=Facade[Any])
 POSTED_BYTES_MAX = 64 * 1024 * 1024
 
 
-def _made(
+def _blocking_factory(
     method: Callable[Concatenate[Client, P], Any], facade: Callable[[LoopThread, Any], Made]
 ) -> Callable[Concatenate[BlockingClient, P], Made]:
     """Return a blocking method that calls the client's `method` and wraps the new object in `facade`."""
@@ -154,7 +154,7 @@ class BlockingProducer(Facade[Producer]):
         size = len(value or b"") + len(key or b"") + RECORD_OVERHEAD_BYTES
         size += sum(len(name) + len(content) + HEADER_OVERHEAD_BYTES for name, content in headers)
         posted = _PostedRecord(
-            value, key, partition, headers, timestamp_ms, on_delivery, size, self._inner._present_context()
+            value, key, partition, headers, timestamp_ms, on_delivery, size, self._inner._capture_context()
         )
         with self._lock:
             if self._posted_bytes + size > POSTED_BYTES_MAX:
@@ -194,19 +194,19 @@ class BlockingProducer(Facade[Producer]):
             try:
                 receipt = await self._inner._enqueue_in(posted.context, *posted[:5])
             except RaftmqError as error:
-                self._settled(posted, error)
+                self._report_delivery(posted, error)
             except Exception as error:  # noqa: BLE001  such as a value that is not bytes: the next records are still sent
-                self._settled(posted, InvalidArgument(f"{error!r}", field="value"))
+                self._report_delivery(posted, InvalidArgument(f"{error!r}", field="value"))
             else:
-                receipt.add_done_callback(partial(self._delivered, posted))
+                receipt.add_done_callback(partial(self._on_receipt, posted))
             self._posts.popleft()
 
-    def _delivered(self, posted: _PostedRecord, receipt: asyncio.Future[RecordReceipt]) -> None:
+    def _on_receipt(self, posted: _PostedRecord, receipt: asyncio.Future[RecordReceipt]) -> None:
         error = receipt.exception()
         assert error is None or isinstance(error, RaftmqError)
-        self._settled(posted, receipt.result() if error is None else error)
+        self._report_delivery(posted, receipt.result() if error is None else error)
 
-    def _settled(self, posted: _PostedRecord, end: RecordReceipt | RaftmqError) -> None:
+    def _report_delivery(self, posted: _PostedRecord, end: RecordReceipt | RaftmqError) -> None:
         self._deliveries.tell(posted.on_delivery, end, partial(self._free, posted.size))
 
     def _free(self, size: int) -> None:
@@ -444,7 +444,7 @@ class BlockingWorker(Facade[QueueWorker]):
 _CALLBACKS: tuple[Literal["on_assigned", "on_revoked", "on_lost"], ...] = ("on_assigned", "on_revoked", "on_lost")
 
 
-def _aside(thread: LoopThread, callback: RebalanceCallback) -> RebalanceCallback:
+def _on_own_thread(thread: LoopThread, callback: RebalanceCallback) -> RebalanceCallback:
     """Wrap a rebalance callback so that it runs on its own thread, and cannot block the client's event loop.
 
     Coroutine functions and returned awaitables still run on the event loop.
@@ -461,10 +461,10 @@ def _aside(thread: LoopThread, callback: RebalanceCallback) -> RebalanceCallback
 class BlockingClient(WithTables):
     """A blocking connection to a cluster. Create it with `connect`, and use it in a ``with`` block."""
 
-    producer = _made(Client.producer, BlockingProducer)
-    _reader = _made(Client.topic_consumer, BlockingConsumer)
-    _member = _made(Client.group_consumer, BlockingGroupConsumer)
-    queue = _made(Client.queue, BlockingWorker)
+    producer = _blocking_factory(Client.producer, BlockingProducer)
+    _reader = _blocking_factory(Client.topic_consumer, BlockingConsumer)
+    _member = _blocking_factory(Client.group_consumer, BlockingGroupConsumer)
+    queue = _blocking_factory(Client.queue, BlockingWorker)
     list_offsets = waited(Client.list_offsets)
     send_once = waited(Client.send_once)
     publish = waited(Client.publish)
@@ -526,7 +526,7 @@ class BlockingClient(WithTables):
         for name in _CALLBACKS:
             callback = options.get(name)
             if callback is not None:
-                options[name] = _aside(self._thread, callback)
+                options[name] = _on_own_thread(self._thread, callback)
         return self._member(topics, group, **options)
 
     def transaction(
@@ -587,7 +587,7 @@ class BlockingClient(WithTables):
             self._thread.stop()
 
 
-def _connected(method: Callable[P, Client]) -> Callable[P, BlockingClient]:
+def _blocking_connect(method: Callable[P, Client]) -> Callable[P, BlockingClient]:
     @wraps(method)
     def call(*args: P.args, **kwargs: P.kwargs) -> BlockingClient:
         return BlockingClient(method(*args, **kwargs))
@@ -595,7 +595,7 @@ def _connected(method: Callable[P, Client]) -> Callable[P, BlockingClient]:
     return call
 
 
-connect = _connected(connect_async)
+connect = _blocking_connect(connect_async)
 """Create a blocking client for a ``with`` block. It takes the same arguments as `raftmq.connect`."""
 
 __all__ = [

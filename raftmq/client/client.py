@@ -10,7 +10,7 @@ from datetime import datetime
 from typing import TYPE_CHECKING, Any, Literal, Self, Unpack, overload
 
 from raftmq.client._consume.fetcher import FetchSettings
-from raftmq.client._instrumentation import traced
+from raftmq.client._instrumentation import traced_class
 from raftmq.client._net.callback_executor import is_async
 from raftmq.client._net.connection import AddressMap, ConnectionPool, NodeChannel, parse_addresses
 from raftmq.client._net.login import Secret, session_of
@@ -98,7 +98,7 @@ def connect(
     if address_map is not None and is_async(address_map):
         raise InvalidArgument("must be a regular function, not a coroutine function", field="address_map")
     if not isinstance(addresses, str):
-        addresses = _joined(addresses)
+        addresses = _join_addresses(addresses)
     credentials = None if tls is None else _credentials(tls)
     session = session_of(client_id, user, password, token, credentials)
     pool = ConnectionPool(address_map, lambda address: NodeChannel(address, session, credentials), session)
@@ -243,7 +243,7 @@ class Client(PublishingClient):
             compression=to_compression(compression),
             stream=stream,
         )
-        return traced(Producer)(topic, self._router, settings, buffer_bytes=buffer_bytes)
+        return traced_class(Producer)(topic, self._router, settings, buffer_bytes=buffer_bytes)
 
     @overload
     def consumer(
@@ -324,7 +324,7 @@ class Client(PublishingClient):
         settings = FetchSettings(
             max_bytes, max_wait_ms, isolation, prefetch_bytes, unavailable_timeout_ms, on_trimmed, rack
         )
-        kind = traced(Consumer)
+        kind = traced_class(Consumer)
         return kind(topic, self._router, settings, partitions=partitions, start=start, until=until)
 
     @overload
@@ -407,7 +407,7 @@ class Client(PublishingClient):
         settings = WorkerSettings(
             worker, lease_ms, prefetch, max_bytes, chosen, unavailable_timeout_ms, key_run_max, create_group
         )
-        return traced(QueueWorker)(self._router, topic, group, settings)
+        return traced_class(QueueWorker)(self._router, topic, group, settings)
 
     def transaction(
         self,
@@ -481,7 +481,7 @@ def to_compression(name: str) -> Compression:
     return Compression[name.upper()]
 
 
-def _joined(addresses: Sequence[str]) -> str:
+def _join_addresses(addresses: Sequence[str]) -> str:
     try:
         return ",".join(addresses)
     except TypeError:

@@ -11,9 +11,9 @@ from typing import Any
 from raftmq.client._net import protobuf_conversion
 from raftmq.client._net.callback_executor import call
 from raftmq.client._net.connection import NodeChannel
-from raftmq.client._net.protobuf_conversion import checked
+from raftmq.client._net.protobuf_conversion import validating_constructor
 from raftmq.client._net.router import DEFAULT_TIMEOUT_MS, ClientPart, MetadataCache, Request
-from raftmq.client.retry import may_retry_read, may_retry_write, most_telling
+from raftmq.client.retry import may_retry_read, may_retry_write, most_informative_error
 from raftmq.client.types import (
     ClusterDescription,
     ClusterVersion,
@@ -26,8 +26,8 @@ from raftmq.common import rpc_methods
 from raftmq.common.rpc import Method
 from raftmq.errors import DataLoss, DeadlineExceeded, Outcome, PreconditionFailed, RaftmqError, Unavailable
 from raftmq.health.merge_reports import Survey as Survey
-from raftmq.health.merge_reports import joined as joined
-from raftmq.health.merge_reports import newest
+from raftmq.health.merge_reports import merge_descriptions as merge_descriptions
+from raftmq.health.merge_reports import newest_description
 from raftmq.v1 import backup_pb2, broker_pb2, cluster_pb2
 
 RECOVERY_TIMEOUT_MS = 30_000
@@ -51,7 +51,7 @@ class _SurveyCollector:
         """Channels to the nodes that answered directly."""
         self.errors: list[RaftmqError] = []
 
-    async def ask(self, channel: NodeChannel, node: int = 0) -> str:
+    async def ask_node(self, channel: NodeChannel, node: int = 0) -> str:
         """Request one node's description of the cluster. Return "" on success, or else the reason for the failure.
 
         If `node` is given, the node behind `channel` forwards the request to it. Raises PreconditionFailed if the node
@@ -82,7 +82,7 @@ class _SurveyCollector:
             self.replicas[answered] = tuple(map(protobuf_conversion.replica, listed.replicas))
         return ""
 
-    def reaching(self, node: int) -> NodeChannel:
+    def channel_towards(self, node: int) -> NodeChannel:
         """Return the channel to a responsive node through which to reach `node`, preferring one that is connected to
         it.
         """
@@ -95,7 +95,7 @@ class _SurveyCollector:
 
     def survey(self, named: Iterable[int], silent: Mapping[int, str]) -> Survey:
         """Combine the responses, except those of removed nodes, which may still run with outdated metadata."""
-        removed = set(newest(self.views).removed)
+        removed = set(newest_description(self.views).removed)
         views = {
             node: description for node, description in sorted(self.views.items()) if node not in removed
         } or self.views
@@ -176,14 +176,14 @@ class Cluster(ClientPart):
         metadata = self._router.metadata
         answers = _SurveyCollector(metadata)
         asked = dict.fromkeys(metadata.channels())
-        await asyncio.gather(*map(answers.ask, asked))
+        await asyncio.gather(*map(answers.ask_node, asked))
         if not answers.views:
-            raise most_telling(Unavailable("no node is known"), *answers.errors)
+            raise most_informative_error(Unavailable("no node is known"), *answers.errors)
         nodes = [node.info for description in answers.views.values() for node in description.nodes]
-        described = dict.fromkeys(map(metadata.described, nodes))
-        await asyncio.gather(*(answers.ask(channel) for channel in described if channel not in asked))
+        described = dict.fromkeys(map(metadata.channel_to_node, nodes))
+        await asyncio.gather(*(answers.ask_node(channel) for channel in described if channel not in asked))
         missing = answers.survey(named, {}).silent
-        why = await asyncio.gather(*(answers.ask(answers.reaching(node), node) for node in missing))
+        why = await asyncio.gather(*(answers.ask_node(answers.channel_towards(node), node) for node in missing))
         return answers.survey(named, dict(zip(missing, why, strict=True)))
 
     async def describe(self, *, timeout_ms: int = DEFAULT_TIMEOUT_MS) -> ClusterDescription:
@@ -214,7 +214,7 @@ class Cluster(ClientPart):
         is 0. Raises UnknownNode.
         """
         channel = await self._channel(node_id)
-        request = checked(cluster_pb2.ListReplicasRequest)(topics=topics, at_log_index=at_log_index)
+        request = validating_constructor(cluster_pb2.ListReplicasRequest)(topics=topics, at_log_index=at_log_index)
         response = await channel.call(rpc_methods.LIST_REPLICAS, request, timeout_ms=timeout_ms)
         return tuple(protobuf_conversion.replica(replica) for replica in response.replicas)
 
@@ -225,7 +225,9 @@ class Cluster(ClientPart):
 
         If `to_node` is None, the current leader chooses. An empty `topic` transfers the controller's leadership.
         """
-        request = checked(cluster_pb2.TransferLeaderRequest)(topic=topic, partition=partition, to_node_id=to_node or 0)
+        request = validating_constructor(cluster_pb2.TransferLeaderRequest)(
+            topic=topic, partition=partition, to_node_id=to_node or 0
+        )
         await self._write(rpc_methods.TRANSFER_LEADER, request, timeout_ms)
         await self._router.refresh_quietly()
 
@@ -240,7 +242,9 @@ class Cluster(ClientPart):
 
         Raises ClusterTooOld if a node does not support `version`.
         """
-        request = checked(cluster_pb2.RaiseClusterVersionRequest)(version=version, validate_only=validate_only)
+        request = validating_constructor(cluster_pb2.RaiseClusterVersionRequest)(
+            version=version, validate_only=validate_only
+        )
         response = await self._write(rpc_methods.RAISE_CLUSTER_VERSION, request, timeout_ms)
         return protobuf_conversion.cluster_version(response.version)
 
@@ -264,7 +268,7 @@ class Cluster(ClientPart):
 
         Without an address, return a drained node to service. Raises AlreadyExists and PreconditionFailed.
         """
-        request = checked(cluster_pb2.AddNodeRequest)(
+        request = validating_constructor(cluster_pb2.AddNodeRequest)(
             node_id=node_id, peer_host=peer_host, peer_port=peer_port, validate_only=validate_only
         )
         return await self._begin(rpc_methods.ADD_NODE, request, timeout_ms)
@@ -276,14 +280,14 @@ class Cluster(ClientPart):
 
         Raises UnknownNode, AlreadyExists if the node is already drained, PreconditionFailed and NotEnoughReplicas.
         """
-        request = checked(cluster_pb2.DrainNodeRequest)(node_id=node_id, validate_only=validate_only)
+        request = validating_constructor(cluster_pb2.DrainNodeRequest)(node_id=node_id, validate_only=validate_only)
         return await self._begin(rpc_methods.DRAIN_NODE, request, timeout_ms)
 
     async def remove_node(
         self, node_id: int, *, validate_only: bool = False, timeout_ms: int = DEFAULT_TIMEOUT_MS
     ) -> OperationDescription:
         """Remove a drained node from the cluster permanently. Raises UnknownNode and PreconditionFailed."""
-        request = checked(cluster_pb2.RemoveNodeRequest)(node_id=node_id, validate_only=validate_only)
+        request = validating_constructor(cluster_pb2.RemoveNodeRequest)(node_id=node_id, validate_only=validate_only)
         return await self._begin(rpc_methods.REMOVE_NODE, request, timeout_ms)
 
     async def move_replica(
@@ -300,7 +304,7 @@ class Cluster(ClientPart):
 
         Raises UnknownTopic, UnknownPartition, UnknownNode, AlreadyExists, PreconditionFailed, NotEnoughReplicas.
         """
-        request = checked(cluster_pb2.MoveReplicaRequest)(
+        request = validating_constructor(cluster_pb2.MoveReplicaRequest)(
             topic=topic, partition=partition, from_node_id=from_node, to_node_id=to_node, validate_only=validate_only
         )
         return await self._begin(rpc_methods.MOVE_REPLICA, request, timeout_ms)
@@ -312,7 +316,7 @@ class Cluster(ClientPart):
 
         The topic's `min_in_sync_replicas` follows. Raises UnknownTopic, PreconditionFailed and ClusterTooOld.
         """
-        request = checked(cluster_pb2.ChangeReplicationFactorRequest)(
+        request = validating_constructor(cluster_pb2.ChangeReplicationFactorRequest)(
             topic=topic, replication_factor=replication_factor, validate_only=validate_only
         )
         return await self._begin(rpc_methods.CHANGE_REPLICATION_FACTOR, request, timeout_ms)
@@ -324,7 +328,7 @@ class Cluster(ClientPart):
 
         Raises UnknownNode, PreconditionFailed and NotEnoughReplicas.
         """
-        request = checked(cluster_pb2.RepairNodeRequest)(node_id=node_id, validate_only=validate_only)
+        request = validating_constructor(cluster_pb2.RepairNodeRequest)(node_id=node_id, validate_only=validate_only)
         return await self._begin(rpc_methods.REPAIR_NODE, request, timeout_ms)
 
     async def balance(
@@ -348,7 +352,7 @@ class Cluster(ClientPart):
 
     async def operation(self, operation_id: int, *, timeout_ms: int = DEFAULT_TIMEOUT_MS) -> OperationDescription:
         """Return the state of a cluster operation, such as a node drain or a replica move. Raises UnknownOperation."""
-        request = checked(cluster_pb2.GetOperationRequest)(operation_id=operation_id)
+        request = validating_constructor(cluster_pb2.GetOperationRequest)(operation_id=operation_id)
         response = await self._read(rpc_methods.GET_OPERATION, request, timeout_ms)
         return protobuf_conversion.operation(response.operation)
 
@@ -360,7 +364,7 @@ class Cluster(ClientPart):
 
         Raises UnknownOperation, and PreconditionFailed if the operation has already finished.
         """
-        request = checked(cluster_pb2.CancelOperationRequest)(operation_id=operation_id)
+        request = validating_constructor(cluster_pb2.CancelOperationRequest)(operation_id=operation_id)
         response = await self._write(rpc_methods.CANCEL_OPERATION, request, timeout_ms)
         return protobuf_conversion.operation(response.operation)
 
@@ -409,7 +413,7 @@ class Cluster(ClientPart):
         """
         response = await self._router.to_any(
             rpc_methods.RECOVER,
-            checked(cluster_pb2.RecoverRequest)(plan_id=plan_id),
+            validating_constructor(cluster_pb2.RecoverRequest)(plan_id=plan_id),
             timeout_ms=timeout_ms,
             judge=may_retry_write if plan_id else may_retry_read,
         )
@@ -445,7 +449,9 @@ class Cluster(ClientPart):
         reads them from a backup. Return the number of records that can be read again.
         """
         copies = [cluster_pb2.LogEntryCopy(header=header, payload=payload) for header, payload in entries]
-        request = checked(cluster_pb2.RestoreLostRecordsRequest)(topic=topic, partition=partition, entries=copies)
+        request = validating_constructor(cluster_pb2.RestoreLostRecordsRequest)(
+            topic=topic, partition=partition, entries=copies
+        )
         response = await self._router.to_any(
             rpc_methods.RESTORE_LOST_RECORDS, request, timeout_ms=timeout_ms, judge=may_retry_write
         )
@@ -460,7 +466,7 @@ class Cluster(ClientPart):
         Records that any replica still has are kept. Raises PreconditionFailed, and gives nothing up, if nothing is
         lost there or a replica does not respond. Disks that a recovery has declared lost are not asked.
         """
-        request = checked(cluster_pb2.GiveUpLostRecordsRequest)(
+        request = validating_constructor(cluster_pb2.GiveUpLostRecordsRequest)(
             topic=topic, partition=partition, first_offset=first_offset, last_offset=last_offset
         )
         response = await self._router.to_any(
@@ -540,7 +546,7 @@ class Backups(ClientPart):
         def judge(error: RaftmqError) -> bool:
             nonlocal losses
             losses += "lost_last_index" in error.metadata
-            return losses < losses_max and _another_may(error)
+            return losses < losses_max and _is_retriable_elsewhere(error)
 
         # One node serves the whole log, because each node downloads whole blocks of a tiered topic.
         request = backup_pb2.ReadLogRequest(group_id=group_id, first_index=first, last_index=last, max_bytes=max_bytes)
@@ -592,6 +598,6 @@ class Backups(ClientPart):
             await self._router.refresh_quietly()
 
 
-def _another_may(error: RaftmqError) -> bool:
+def _is_retriable_elsewhere(error: RaftmqError) -> bool:
     """Return whether a read that failed with `error` on one node is worth retrying on another node."""
     return may_retry_read(error) or isinstance(error, (DataLoss, Unavailable))

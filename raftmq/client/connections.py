@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Literal
 
-from raftmq.client._net.protobuf_conversion import checked
+from raftmq.client._net.protobuf_conversion import validating_constructor
 from raftmq.client._net.router import DEFAULT_TIMEOUT_MS, ClientPart
 from raftmq.common import rpc_methods
 from raftmq.common.protobuf_conversion import from_message
@@ -89,7 +89,7 @@ class Connections(ClientPart):
         `topic` and `group` select the connections that consume them. `containing` is text to find in a connection's id,
         address, user, client name or consumed queues.
         """
-        request = checked(connections_pb2.ListConnectionsRequest)(
+        request = validating_constructor(connections_pb2.ListConnectionsRequest)(
             protocol=protocol or "", topic=topic, group=group, name_contains=containing, limit=limit, skip=skip
         )
         response = await self._read(rpc_methods.LIST_CONNECTIONS, request, timeout_ms)
@@ -101,7 +101,7 @@ class Connections(ClientPart):
 
         An AMQP connection's unacknowledged messages are requeued at once, and others when their leases expire.
         """
-        request = checked(connections_pb2.CloseConnectionRequest)(id=id, reason=reason)
+        request = validating_constructor(connections_pb2.CloseConnectionRequest)(id=id, reason=reason)
         await self._write(rpc_methods.CLOSE_CONNECTION, request, timeout_ms)
 
 

@@ -11,7 +11,7 @@ from typing import Literal, Self
 from raftmq.client._consume.fetcher import FetchedBatch, FetchSettings, PartitionFetcher, stop
 from raftmq.client._net import protobuf_conversion
 from raftmq.client._net.event_loop import BatchIterator, LoopAffinity
-from raftmq.client._net.protobuf_conversion import checked, partitions_of, to_timestamp
+from raftmq.client._net.protobuf_conversion import partitions_of, to_timestamp, validating_constructor
 from raftmq.client._net.router import Router
 from raftmq.client.retry import may_retry_read
 from raftmq.client.tracing import processing
@@ -56,7 +56,10 @@ async def list_offsets(
                 leader = router.metadata.image.leader(topic, partition).node_id
                 by_leader.setdefault(leader or 0, []).append(partition)
         answers = await asyncio.gather(
-            *(_ask(router, request, group, min(timeout_ms, ATTEMPT_TIMEOUT_MS)) for group in by_leader.values()),
+            *(
+                _request_offsets(router, request, group, min(timeout_ms, ATTEMPT_TIMEOUT_MS))
+                for group in by_leader.values()
+            ),
             return_exceptions=True,
         )
         for response in answers:
@@ -70,10 +73,10 @@ async def list_offsets(
     return bounds
 
 
-async def _ask(
+async def _request_offsets(
     router: Router, request: broker_pb2.ListOffsetsRequest, partitions: Sequence[int], timeout_ms: int
 ) -> dict[int, PartitionOffsets]:
-    asked = checked(broker_pb2.ListOffsetsRequest)(partitions=partitions)
+    asked = validating_constructor(broker_pb2.ListOffsetsRequest)(partitions=partitions)
     asked.MergeFrom(request)
     topic = request.topic
     response = await router.to_partition(topic, partitions[0], rpc_methods.LIST_OFFSETS, asked, timeout_ms=timeout_ms)
@@ -219,7 +222,7 @@ class Consumer:
 
     async def close(self) -> None:
         """Stop reading, and end any iteration in progress."""
-        self._router.metadata.watchers.discard(self._follow_topic)
+        self._router.metadata.watchers.discard(self._add_new_partitions)
         self._turn = []
         self._changed.set()
         await stop(self._fetchers.values())
@@ -243,10 +246,10 @@ class Consumer:
         self._turn = []
         for partition in partitions_of(topic, self._partitions):
             self._read(partition, starts[partition], ends.get(partition), may_be_newer=True)
-        self._affinity.here()
+        self._affinity.bind_to_running_loop()
         if self._partitions is None and self._until is None:
-            self._router.metadata.watchers.add(self._follow_topic)
-            self._follow_topic()
+            self._router.metadata.watchers.add(self._add_new_partitions)
+            self._add_new_partitions()
         return self
 
     def _read(self, partition: int, start: int, end: int | None = None, *, may_be_newer: bool = False) -> None:
@@ -265,7 +268,7 @@ class Consumer:
         fetcher.start()
         self._turn.append(fetcher)
 
-    def _follow_topic(self) -> None:
+    def _add_new_partitions(self) -> None:
         """Start reading the partitions that were added to the topic after this consumer was opened. They are read from
         their first record, even with start "latest", so that no new record is missed.
         """
@@ -291,7 +294,7 @@ class Consumer:
                     self._returned += batch.count
                     self._turn = self._turn[position + 1 :] + self._turn[: position + 1]
                     return fetcher, batch
-            if all(fetcher.finished for fetcher in self._turn):
+            if all(fetcher.is_finished for fetcher in self._turn):
                 raise StopAsyncIteration
             await self._wait()
 

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Literal, TypeVar, cast, get_args
 
-from raftmq.client._net.protobuf_conversion import checked
+from raftmq.client._net.protobuf_conversion import validating_constructor
 from raftmq.client._net.router import DEFAULT_TIMEOUT_MS, ClientPart, Request
 from raftmq.client.types import BatchReceipt, Headers
 from raftmq.common import rpc_methods
@@ -141,7 +141,7 @@ class Exchanges(ClientPart):
         """
         if kind not in _KINDS:
             raise InvalidArgument(f"kind must be one of {', '.join(_KINDS)}, not {kind!r}", field="kind")
-        request = checked(exchanges_pb2.DeclareExchangeRequest)(
+        request = validating_constructor(exchanges_pb2.DeclareExchangeRequest)(
             name=name, kind=_KINDS[kind], alternate_exchange=alternate, label=label, validate_only=validate_only
         )
         response = await self._change(rpc_methods.DECLARE_EXCHANGE, request, timeout_ms)
@@ -153,7 +153,7 @@ class Exchanges(ClientPart):
         If other exchanges are bound to it, `force` deletes those bindings too. Without `force`, they cause
         PreconditionFailed.
         """
-        request = checked(exchanges_pb2.DeleteExchangeRequest)(name=name, force=force)
+        request = validating_constructor(exchanges_pb2.DeleteExchangeRequest)(name=name, force=force)
         await self._change(rpc_methods.DELETE_EXCHANGE, request, timeout_ms)
 
     async def bind(
@@ -184,9 +184,9 @@ class Exchanges(ClientPart):
         Raises InvalidArgument naming the field, UnknownExchange, UnknownTopic, and PreconditionFailed if there are too
         many bindings.
         """
-        request = checked(exchanges_pb2.BindRequest)(
+        request = validating_constructor(exchanges_pb2.BindRequest)(
             exchange=exchange,
-            binding=_binding(topic, to_exchange, routing_key, headers, match, label),
+            binding=_build_binding(topic, to_exchange, routing_key, headers, match, label),
             brief=brief,
             validate_only=validate_only,
         )
@@ -211,8 +211,10 @@ class Exchanges(ClientPart):
         If no label is given and no unlabelled binding matches, the bindings that differ only in their labels are
         removed.
         """
-        request = checked(exchanges_pb2.UnbindRequest)(
-            exchange=exchange, binding=_binding(topic, to_exchange, routing_key, headers, match, label), brief=brief
+        request = validating_constructor(exchanges_pb2.UnbindRequest)(
+            exchange=exchange,
+            binding=_build_binding(topic, to_exchange, routing_key, headers, match, label),
+            brief=brief,
         )
         response = await self._change(rpc_methods.UNBIND, request, timeout_ms)
         return _exchange(response.exchange)
@@ -232,12 +234,16 @@ class Exchanges(ClientPart):
         timeout_ms: int = DEFAULT_TIMEOUT_MS,
     ) -> RouteDescription:
         """Return where a record with this routing key and these headers would go, and why. Raises UnknownExchange."""
-        request = checked(exchanges_pb2.TraceRouteRequest)(
+        request = validating_constructor(exchanges_pb2.TraceRouteRequest)(
             exchange=exchange, routing_key=routing_key, headers=wire_headers(headers), min_metadata_version=self.version
         )
         response = await self._read(rpc_methods.TRACE_ROUTE, request, timeout_ms)
         steps = (
-            RouteStep(step.exchange, tuple(_described(binding) for binding in step.bindings), step.alternate_exchange)
+            RouteStep(
+                step.exchange,
+                tuple(_to_binding_description(binding) for binding in step.bindings),
+                step.alternate_exchange,
+            )
             for step in response.steps
         )
         return RouteDescription(tuple(response.topics), tuple(steps))
@@ -253,7 +259,7 @@ def wire_headers(headers: Headers | Mapping[str, bytes]) -> list[types_pb2.Heade
     return [types_pb2.Header(name=name, value=value) for name, value in pairs]
 
 
-def _binding(
+def _build_binding(
     topic: str,
     to_exchange: str,
     routing_key: str,
@@ -265,7 +271,7 @@ def _binding(
         raise InvalidArgument("specify either a topic or an exchange as the destination", field="topic")
     if match not in _MATCHES:
         raise InvalidArgument(f'match must be "all" or "any", not {match!r}', field="match")
-    binding = checked(exchanges_pb2.Binding)(
+    binding = validating_constructor(exchanges_pb2.Binding)(
         routing_key=routing_key, headers=wire_headers(headers), match=_MATCHES[match], label=label
     )
     if topic:
@@ -275,7 +281,7 @@ def _binding(
     return binding
 
 
-def _described(wire: exchanges_pb2.Binding) -> BindingDescription:
+def _to_binding_description(wire: exchanges_pb2.Binding) -> BindingDescription:
     return BindingDescription(
         wire.topic,
         wire.exchange,
@@ -289,5 +295,5 @@ def _described(wire: exchanges_pb2.Binding) -> BindingDescription:
 def _exchange(wire: exchanges_pb2.ExchangeInfo) -> ExchangeDescription:
     kind = cast("ExchangeKindName", _NAMES.get(wire.kind, "unknown"))
     return ExchangeDescription(
-        wire.name, kind, wire.alternate_exchange, tuple(map(_described, wire.bindings)), wire.label
+        wire.name, kind, wire.alternate_exchange, tuple(map(_to_binding_description, wire.bindings)), wire.label
     )

@@ -24,11 +24,11 @@ from raftmq.client._consume.commits import (
     Commits,
     Ends,
     GroupSettings,
-    Owned,
+    OwnedPartition,
     Pauses,
-    ends_of,
     expect_offsets_of,
     expect_read,
+    high_watermarks,
     offsets_of,
     raise_first,
     run_callback,
@@ -105,22 +105,22 @@ class GroupConsumer:
         self._is_static = bool(member.instance_id)
         self._membership = Membership(calls, member, self)
         self._commits = Commits(calls, self._membership, settings.timeout_ms)
-        self._owned: dict[Partition, Owned] = {}
+        self._owned: dict[Partition, OwnedPartition] = {}
         self._taking: Assignment = {}
         self._wanted: Assignment = {}
         self._ends: Ends | None = None
         """With start "latest": the high watermarks of the partitions when the block was entered."""
-        self._left: dict[Partition, Owned] = {}
+        self._left: dict[Partition, OwnedPartition] = {}
         """The state of partitions that this member lost with its session."""
         self._pauses = Pauses()
-        self._hand: Owned | None = None
+        self._hand: OwnedPartition | None = None
         self._after_hand = 0
         self._transaction_reads: TransactionReads | None = None
         """The records that an open transaction has consumed, or None if there is no transaction."""
         self._hand_free = asyncio.Event()
         self._hand_free.set()
         self._turn_timer: asyncio.TimerHandle | None = None
-        self._turn: list[Owned] = []
+        self._turn: list[OwnedPartition] = []
         self._changed = asyncio.Event()
         self._lost: list[Partition] = []
         self._due = asyncio.Event()
@@ -144,16 +144,16 @@ class GroupConsumer:
     def position(self, topic: str, partition: int) -> int:
         """Return the offset after the last processed record. Raises UnknownPartition if the partition is not
         assigned."""
-        return self._reading(topic, partition).done
+        return self._require_owned(topic, partition).done
 
     def trimmed(self, topic: str, partition: int) -> int:
         """Return how many records were removed before this consumer could read them, since the partition was assigned.
 
         Raises UnknownPartition if the partition is not assigned to this consumer.
         """
-        return self._reading(topic, partition).fetcher.trimmed
+        return self._require_owned(topic, partition).fetcher.trimmed
 
-    def _reading(self, topic: str, partition: int) -> Owned:
+    def _require_owned(self, topic: str, partition: int) -> OwnedPartition:
         owned = self._owned.get((topic, partition))
         if owned is None:
             raise UnknownPartition(f"this consumer does not read {topic}/{partition} now", field="partition")
@@ -179,12 +179,12 @@ class GroupConsumer:
     async def __anext__(self) -> ConsumedRecord:
         while True:
             self._mark_processed()
-            await self._membership.catch_up()
-            owned = await self._ready(Owned.after_next)
+            await self._membership.allow_overdue_heartbeat()
+            owned = await self._wait_for_ready_partition(OwnedPartition.offset_after_next)
             if self._membership.is_valid and self._may_give(owned):
-                self._give(owned, owned.after_next())
+                self._note_returned(owned, owned.offset_after_next())
                 return owned.pending.popleft()
-            await self._membership.valid()
+            await self._membership.wait_until_valid()
 
     def batches(self) -> AsyncIterator[ConsumedBatch]:
         """Iterate over batches instead of records. A batch counts as processed as a whole. Do not mix the two
@@ -196,17 +196,17 @@ class GroupConsumer:
         resumes."""
         while True:
             self._mark_processed()
-            await self._membership.catch_up()
+            await self._membership.allow_overdue_heartbeat()
             try:
-                owned = await self._ready(lambda owned: owned.pending_end)
+                owned = await self._wait_for_ready_partition(lambda owned: owned.pending_end)
             except StopAsyncIteration:
                 return None
             batch = owned.batch
             if self._membership.is_valid and self._may_give(owned) and batch is not None:
-                self._give(owned, batch.next_offset)
+                self._note_returned(owned, batch.next_offset)
                 owned.pending.clear()
                 return batch
-            await self._membership.valid()
+            await self._membership.wait_until_valid()
 
     def processing(self, work: ConsumedRecord | ConsumedBatch) -> AbstractContextManager[object]:
         """Return a context manager that traces the processing of a record or batch. See `Consumer.processing`."""
@@ -239,7 +239,7 @@ class GroupConsumer:
             )
         if offsets is None:
             is_late = self._hand is not None and self._hand.is_lost
-            raise_first(await self._commits.commit(self._given(), metadata))
+            raise_first(await self._commits.commit(self._returned_offsets(), metadata))
             if is_late:
                 raise StaleMember(
                     "the current record's partition may have been reassigned to another consumer, so the record will "
@@ -252,17 +252,17 @@ class GroupConsumer:
             expect_read(offsets, self._owned, self._hand, topic_ids)
             raise_first(await self._commits.commit(offsets, metadata, only_advances=False))
 
-    def _given(self) -> dict[Partition, int]:
+    def _returned_offsets(self) -> dict[Partition, int]:
         """Return the offset after the last record returned to the application, for each partition."""
         offsets = {key: owned.done for key, owned in self._owned.items() if not owned.is_lost}
         if self._hand is not None and not self._hand.is_lost:
             offsets[self._hand.key] = self._after_hand
         return offsets
 
-    def _may_give(self, owned: Owned) -> bool:
+    def _may_give(self, owned: OwnedPartition) -> bool:
         return not owned.is_leaving and owned.key not in self._pauses
 
-    def _give(self, owned: Owned, after: int) -> None:
+    def _note_returned(self, owned: OwnedPartition, after: int) -> None:
         """Record that the application has received a partition's records up to the offset `after`, exclusive.
 
         Once a batch is used up, or has taken TURN_S, the other partitions are served first.
@@ -277,7 +277,7 @@ class GroupConsumer:
         elif self._turn_timer is None:
             self._turn_timer = asyncio.get_running_loop().call_later(TURN_S, self._end_turn, owned)
 
-    def _end_turn(self, owned: Owned) -> None:
+    def _end_turn(self, owned: OwnedPartition) -> None:
         if self._turn_timer is not None:
             self._turn_timer.cancel()
             self._turn_timer = None
@@ -289,12 +289,12 @@ class GroupConsumer:
             self._hand.done = max(self._hand.done, self._after_hand)
             present = self._owned.get(self._hand.key)
             if present is not None and present.former is self._hand:
-                present.go_on_from(self._hand)
+                present.resume_from(self._hand)
             self._hand = None
             if self._transaction_reads is None:
                 self._hand_free.set()
 
-    async def _ready(self, after: Callable[[Owned], int]) -> Owned:
+    async def _wait_for_ready_partition(self, after: Callable[[OwnedPartition], int]) -> OwnedPartition:
         """Wait for the next partition with a record that may be returned to the application, and return it.
 
         `after` gives the offset after the records that will be returned. Raises StopAsyncIteration once the consumer is
@@ -313,7 +313,7 @@ class GroupConsumer:
             elif await self._may_begin(ready, after(ready)):
                 return ready
 
-    def _fill(self, owned: Owned) -> bool:
+    def _fill(self, owned: OwnedPartition) -> bool:
         """Return whether a partition has a fetched record ready. An unreachable leader does not block the other
         partitions: its error is raised only if none of them has responded for ``unavailable_timeout_ms`` either.
         """
@@ -337,7 +337,7 @@ class GroupConsumer:
             owned.fetcher.start()
             return False
 
-    async def _may_begin(self, owned: Owned, after: int) -> bool:
+    async def _may_begin(self, owned: OwnedPartition, after: int) -> bool:
         """Return whether the records below the offset `after` may be returned to the application. With at-most-once
         delivery (commit mode "before"), this commits that offset first, and returns True only if the commit succeeds.
         """
@@ -354,11 +354,11 @@ class GroupConsumer:
     # -- the block -------------------------------------------------------------------------------------------------
 
     async def __aenter__(self) -> Self:
-        with self._affinity.opening():
+        with self._affinity.bind_while_opening():
             for topic in self.topics:
                 await self._router.metadata.topic(topic)
             if self._settings.start == "latest":
-                self._ends = await ends_of(self._router, self._settings, self.topics)
+                self._ends = await high_watermarks(self._router, self._settings, self.topics)
         self._is_closed = False
         self._tasks = [asyncio.create_task(self._reconcile(), name=f"raftmq-rebalance-{self.group}")]
         if self._settings.commit == "after":
@@ -387,7 +387,7 @@ class GroupConsumer:
         await asyncio.gather(*tasks, return_exceptions=True)
         self._hand = None
         self._hand_free.set()
-        unsettled = self._unsettled(has_overslept or self._membership.has_overslept)
+        unsettled = self._possibly_uncommitted(has_overslept or self._membership.has_overslept)
         try:
             if self._owned:
                 await self._revoke(self._owned)
@@ -402,7 +402,7 @@ class GroupConsumer:
             with contextlib.suppress(RaftmqError):
                 await self._commits.commit_afterwards(unsettled)
 
-    def _unsettled(self, has_overslept: bool) -> list[Owned]:
+    def _possibly_uncommitted(self, has_overslept: bool) -> list[OwnedPartition]:
         """Return the partitions whose processed offsets may still be uncommitted because the consumer group session
         expired.
 
@@ -419,12 +419,12 @@ class GroupConsumer:
 
     # -- for the membership: none of these waits -------------------------------------------------------------------
 
-    def _take_assignment(self, partitions: Assignment) -> None:
+    def _on_assignment(self, partitions: Assignment) -> None:
         """Set the new assignment. From now on this consumer may read only `partitions`."""
         self._wanted = partitions
         self._due.set()
 
-    def _lose(self) -> None:
+    def _on_partitions_lost(self) -> None:
         """Stop returning records after the assigned partitions were lost. Commits for them are rejected from now on."""
         self._wanted = {}
         self._lost += sorted(key for key, owned in self._owned.items() if not owned.is_lost)
@@ -442,8 +442,8 @@ class GroupConsumer:
         return {key: owned.topic_id for key, owned in self._owned.items() if not owned.is_lost} | dict(self._taking)
 
     if not TYPE_CHECKING:  # deprecated names, hidden from editors
-        assigned = _take_assignment
-        lost = _lose
+        assigned = _on_assignment
+        lost = _on_partitions_lost
         failed = _fail
         reading = _read_now
 
@@ -460,7 +460,7 @@ class GroupConsumer:
             self._due.clear()
             try:
                 await self._drop_lost()
-                if gone := [key for key, owned in self._owned.items() if not owned.stays(self._wanted.get(key))]:
+                if gone := [key for key, owned in self._owned.items() if not owned.is_retained(self._wanted.get(key))]:
                     await self._revoke(gone)
                 if new := {key: topic_id for key, topic_id in self._wanted.items() if key not in self._owned}:
                     await self._assign(new)
@@ -578,7 +578,7 @@ class GroupConsumer:
         self._changed.set()
         self._due.set()  # leaderless partitions may still have to be started
 
-    def _former(self, key: Partition, topic_id: int) -> Owned | None:
+    def _previous_ownership(self, key: Partition, topic_id: int) -> OwnedPartition | None:
         """Return the state in which this consumer lost a partition, unless an offset was committed or reset since."""
         former = self._left.get(key)
         if former is None or self._settings.commit not in ("after", "none") or former.topic_id != topic_id:
@@ -587,7 +587,9 @@ class GroupConsumer:
 
     async def _commit_regained(self, new: Assignment) -> None:
         """Commit the records that this consumer processed, but could not commit, before it lost partitions of `new`."""
-        regained = [(former, former.settled) for key in new if (former := self._former(key, new[key])) is not None]
+        regained = [
+            (former, former.settled) for key in new if (former := self._previous_ownership(key, new[key])) is not None
+        ]
         with contextlib.suppress(RaftmqError):  # the commit is tried again in the background
             await self._commits.commit({former.key: offset for former, offset in regained})
         for former, offset in regained:
@@ -601,14 +603,14 @@ class GroupConsumer:
         This skips nothing: all records before `start` had been processed by then, and this member processed the rest.
         If another offset was committed or reset in the meantime, only that offset is used.
         """
-        former = self._former(key, topic_id)
+        former = self._previous_ownership(key, topic_id)
         self._left.pop(key, None)
         if former is not None:
             start = max(start, former.settled)
         fetcher = PartitionFetcher(
             *key, self._router, self._fetch, start=start, end=None, on_change=self._changed.set, topic_id=topic_id
         )
-        self._owned[key] = Owned(key, fetcher, start, topic_id, former=former)
+        self._owned[key] = OwnedPartition(key, fetcher, start, topic_id, former=former)
         fetcher.start()
 
     # -- commits ---------------------------------------------------------------------------------------------------
@@ -616,11 +618,11 @@ class GroupConsumer:
     async def _auto_commit(self) -> None:
         """Commit the offsets of the processed records every ``commit_interval_ms``."""
 
-        def done() -> dict[Partition, int]:
+        def processed_offsets() -> dict[Partition, int]:
             return {key: owned.settled for key, owned in self._owned.items() if not owned.is_leaving}
 
         try:
-            await self._commits.keep(done, self._settings.commit_interval_ms)
+            await self._commits.run_auto_commit(processed_offsets, self._settings.commit_interval_ms)
         except RaftmqError as error:
             self._fail(error)
 

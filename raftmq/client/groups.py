@@ -21,8 +21,8 @@ from raftmq.client._consume.commits import (
 )
 from raftmq.client._consume.fetcher import FetchSettings
 from raftmq.client._consume.membership import CoordinatorCalls, MemberSettings, Partition
-from raftmq.client._instrumentation import traced
-from raftmq.client._net.protobuf_conversion import checked, in_range, to_timestamp, unknown_option
+from raftmq.client._instrumentation import traced_class
+from raftmq.client._net.protobuf_conversion import in_range, to_timestamp, unknown_option_error, validating_constructor
 from raftmq.client._net.router import ClientPart, Router
 from raftmq.client.group_consumer import GroupConsumer
 from raftmq.client.retry import OutcomeTracker, may_retry_read, may_retry_write
@@ -143,7 +143,7 @@ def group_consumer(
         on_revoked=options.get("on_revoked"),
         on_lost=options.get("on_lost"),
     )
-    kind = traced(GroupConsumer)
+    kind = traced_class(GroupConsumer)
     return kind(topics, router, CoordinatorCalls(router, group), FetchSettings(**fetch), member, settings)
 
 
@@ -159,7 +159,7 @@ def _expect_known(options: Mapping[str, object]) -> None:
             raise InvalidArgument(
                 f"{name} applies only to a consumer without a group: {_WITHOUT_GROUP[name]}", field=name
             )
-        raise unknown_option(name, "a member of a group", GroupOptions.__annotations__, _OPTION_SYNONYMS)
+        raise unknown_option_error(name, "a member of a group", GroupOptions.__annotations__, _OPTION_SYNONYMS)
 
 
 # -- administration ----------------------------------------------------------------------------------------------------
@@ -261,10 +261,10 @@ class Groups(ClientPart):
 
     async def describe(self, group: str, *, lag: bool = True, timeout_ms: int = TIMEOUT_MS) -> GroupDescription:
         """Describe a consumer group's members, its partitions, and the lag of each partition. Raises UnknownGroup."""
-        request = checked(groups_pb2.DescribeConsumerGroupRequest)(group=group, without_lag=not lag)
+        request = validating_constructor(groups_pb2.DescribeConsumerGroupRequest)(group=group, without_lag=not lag)
         calls = CoordinatorCalls(self._router, group)
         response = await calls.call(rpc_methods.DESCRIBE_CONSUMER_GROUP, request, timeout_ms=timeout_ms)
-        return _described(response)
+        return _to_group_description(response)
 
     async def committed(
         self, group: str, *, despite_transactions: bool = False, timeout_ms: int = TIMEOUT_MS
@@ -276,7 +276,9 @@ class Groups(ClientPart):
         offsets would process records twice. With `despite_transactions`, the offsets are returned immediately, for
         inspection.
         """
-        request = checked(groups_pb2.FetchOffsetsRequest)(group=group, despite_transactions=despite_transactions)
+        request = validating_constructor(groups_pb2.FetchOffsetsRequest)(
+            group=group, despite_transactions=despite_transactions
+        )
         calls = CoordinatorCalls(self._router, group)
         response = await calls.call(rpc_methods.FETCH_OFFSETS, request, timeout_ms=timeout_ms)
         return {
@@ -335,9 +337,9 @@ class Groups(ClientPart):
         Raises GroupNotEmpty, UnknownTopic, and InvalidArgument naming the parameter. A `shift` that may have been
         applied is not retried. The error's outcome is then UNKNOWN, and `committed` shows the current offsets.
         """
-        request = checked(groups_pb2.ResetOffsetsRequest)(
+        request = validating_constructor(groups_pb2.ResetOffsetsRequest)(
             group=group,
-            topic=checked(groups_pb2.TopicPartitions)(topic=topic, partitions=partitions),
+            topic=validating_constructor(groups_pb2.TopicPartitions)(topic=topic, partitions=partitions),
             dry_run=dry_run,
             metadata=metadata,
         )
@@ -349,11 +351,11 @@ class Groups(ClientPart):
             )
             raise InvalidArgument(f"specify either `to` or `shift`{meant}", field="to")
         if shift is not None:
-            request.MergeFrom(checked(groups_pb2.ResetOffsetsRequest)(shift=shift))
+            request.MergeFrom(validating_constructor(groups_pb2.ResetOffsetsRequest)(shift=shift))
         elif isinstance(to, datetime):
             request.appended_at.CopyFrom(to_timestamp(to, "to"))
         elif isinstance(to, int):
-            request.MergeFrom(checked(groups_pb2.ResetOffsetsRequest)(offset=to))
+            request.MergeFrom(validating_constructor(groups_pb2.ResetOffsetsRequest)(offset=to))
         elif to == "earliest":
             request.earliest = True
         elif to == "latest":
@@ -372,7 +374,7 @@ class Groups(ClientPart):
         """Delete a consumer group that has no members, together with its offsets. Raises GroupNotEmpty and
         UnknownGroup.
         """
-        request = checked(groups_pb2.DeleteConsumerGroupRequest)(group=group)
+        request = validating_constructor(groups_pb2.DeleteConsumerGroupRequest)(group=group)
         await self._forget(group, rpc_methods.DELETE_CONSUMER_GROUP, request, timeout_ms)
 
     async def delete_offsets(
@@ -382,8 +384,8 @@ class Groups(ClientPart):
 
         Raises GroupNotEmpty and UnknownGroup.
         """
-        request = checked(groups_pb2.DeleteOffsetsRequest)(
-            group=group, topic=checked(groups_pb2.TopicPartitions)(topic=topic, partitions=partitions)
+        request = validating_constructor(groups_pb2.DeleteOffsetsRequest)(
+            group=group, topic=validating_constructor(groups_pb2.TopicPartitions)(topic=topic, partitions=partitions)
         )
         await self._forget(group, rpc_methods.DELETE_OFFSETS, request, timeout_ms)
 
@@ -396,7 +398,7 @@ class Groups(ClientPart):
                 raise  # otherwise an earlier attempt deleted it, but its response was lost
 
 
-def _described(response: groups_pb2.DescribeConsumerGroupResponse) -> GroupDescription:
+def _to_group_description(response: groups_pb2.DescribeConsumerGroupResponse) -> GroupDescription:
     names = {number: name for name, number in _ASSIGNORS.items()}
     members = tuple(
         from_message(GroupMemberDescription, wire, assigned=_pairs(wire.assigned), revoking=_pairs(wire.revoking))

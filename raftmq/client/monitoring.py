@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 
-from raftmq.client._net.protobuf_conversion import checked
+from raftmq.client._net.protobuf_conversion import validating_constructor
 from raftmq.client._net.router import ClientPart
 from raftmq.client.types import ConsumedRecord
 from raftmq.common import rpc_methods
@@ -96,7 +96,7 @@ class Monitoring(ClientPart):
 
     async def explain_partition(self, topic: str, partition: int) -> Explanation:
         """Diagnose a partition. Raises UnknownTopic and UnknownPartition."""
-        subject = checked(monitoring_pb2.PartitionSubject)(topic=topic, partition=partition)
+        subject = validating_constructor(monitoring_pb2.PartitionSubject)(topic=topic, partition=partition)
         return await self._explain(monitoring_pb2.ExplainRequest(partition=subject))
 
     async def explain_group(self, group: str) -> Explanation:
@@ -110,11 +110,11 @@ class Monitoring(ClientPart):
 
     async def explain_node(self, node_id: int) -> Explanation:
         """Diagnose a node. Raises UnknownNode."""
-        return await self._explain(checked(monitoring_pb2.ExplainRequest)(node_id=node_id))
+        return await self._explain(validating_constructor(monitoring_pb2.ExplainRequest)(node_id=node_id))
 
     async def explain_operation(self, operation_id: int) -> Explanation:
         """Explain what a cluster operation, such as a node drain, is waiting for. Raises UnknownOperation."""
-        return await self._explain(checked(monitoring_pb2.ExplainRequest)(operation_id=operation_id))
+        return await self._explain(validating_constructor(monitoring_pb2.ExplainRequest)(operation_id=operation_id))
 
     async def _explain(self, request: monitoring_pb2.ExplainRequest) -> Explanation:
         response: monitoring_pb2.ExplainResponse = await self._read(rpc_methods.EXPLAIN, request, TIMEOUT_MS)
@@ -153,7 +153,9 @@ class Monitoring(ClientPart):
         """Return a record's delivery history in all queues and consumer groups. Raises UnknownTopic, UnknownPartition
         and OffsetOutOfRange.
         """
-        request = checked(monitoring_pb2.TraceRecordRequest)(topic=topic, partition=partition, offset=offset)
+        request = validating_constructor(monitoring_pb2.TraceRecordRequest)(
+            topic=topic, partition=partition, offset=offset
+        )
         response: monitoring_pb2.TraceRecordResponse = await self._read(rpc_methods.TRACE_RECORD, request, TIMEOUT_MS)
         events = tuple(
             RecordEvent(
@@ -185,7 +187,7 @@ class Monitoring(ClientPart):
 
         If `key` is given, only records with exactly that key match. Raises UnknownTopic and UnknownPartition.
         """
-        request = checked(monitoring_pb2.SearchRecordsRequest)(
+        request = validating_constructor(monitoring_pb2.SearchRecordsRequest)(
             topic=topic, partitions=partitions, text=text, key=key, newest=newest, limit=limit
         )
         response: monitoring_pb2.SearchRecordsResponse = await self._read(

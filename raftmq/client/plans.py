@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any
 
-from raftmq.client._net.protobuf_conversion import checked
+from raftmq.client._net.protobuf_conversion import validating_constructor
 from raftmq.client._net.router import ClientPart
 from raftmq.common import rpc_methods
 from raftmq.v1 import plans_pb2
@@ -35,7 +35,7 @@ class Plans(ClientPart):
         "group": "mailer", "filter": {"reason": "TEMPLATE"}})``. Raises the error that the change itself would fail
         with.
         """
-        request = checked(plans_pb2.MakePlanRequest)(**change)
+        request = validating_constructor(plans_pb2.MakePlanRequest)(**change)
         response: plans_pb2.MakePlanResponse = await self._read(rpc_methods.MAKE_PLAN, request, TIMEOUT_MS)
         plan = response.plan
         return Plan(plan.plan_id, plan.summary, tuple(plan.details), plan.loses_data, plan.expires_in.ToMilliseconds())
@@ -46,6 +46,6 @@ class Plans(ClientPart):
 
         Raises PlanOutdated if the state has changed since the plan was made, and UnknownPlan.
         """
-        request = checked(plans_pb2.ApplyPlanRequest)(plan_id=plan_id)
+        request = validating_constructor(plans_pb2.ApplyPlanRequest)(plan_id=plan_id)
         response: plans_pb2.ApplyPlanResponse = await self._write(rpc_methods.APPLY_PLAN, request, TIMEOUT_MS)
         return response.outcome

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from raftmq.client._net.protobuf_conversion import checked
+from raftmq.client._net.protobuf_conversion import validating_constructor
 from raftmq.client._net.router import DEFAULT_TIMEOUT_MS, ClientPart
 from raftmq.common import rpc_methods
 from raftmq.common.protobuf_conversion import from_message
@@ -57,7 +57,7 @@ class Policies(ClientPart):
             text = json.dumps(dict(definition))
         except (TypeError, ValueError):
             raise InvalidArgument('must be a mapping such as {"max-length": 1000}', field="definition") from None
-        policy = checked(admin_pb2.Policy)(
+        policy = validating_constructor(admin_pb2.Policy)(
             vhost=vhost,
             name=name,
             pattern=pattern,
@@ -72,12 +72,12 @@ class Policies(ClientPart):
         self, name: str, *, vhost: str = "/", operator: bool = False, timeout_ms: int = DEFAULT_TIMEOUT_MS
     ) -> None:
         """Delete a policy. Its queues get the next matching policy, or their own settings. Raises NotFound."""
-        request = checked(admin_pb2.DeletePolicyRequest)(vhost=vhost, name=name, is_operator=operator)
+        request = validating_constructor(admin_pb2.DeletePolicyRequest)(vhost=vhost, name=name, is_operator=operator)
         await self._write(rpc_methods.DELETE_POLICY, request, timeout_ms)
 
     async def list(self, vhost: str = "", *, timeout_ms: int = DEFAULT_TIMEOUT_MS) -> tuple[PolicyDescription, ...]:
         """Return the policies of a virtual host, or of all if `vhost` is empty, with the highest priority first."""
-        request = checked(admin_pb2.ListPoliciesRequest)(vhost=vhost)
+        request = validating_constructor(admin_pb2.ListPoliciesRequest)(vhost=vhost)
         response = await self._read(rpc_methods.LIST_POLICIES, request, timeout_ms)
         return tuple(
             from_message(

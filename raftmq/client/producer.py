@@ -10,7 +10,7 @@ from math import inf
 from typing import Any, Self
 
 from raftmq.client._net.event_loop import LoopAffinity
-from raftmq.client._net.protobuf_conversion import checked
+from raftmq.client._net.protobuf_conversion import validating_constructor
 from raftmq.client._net.router import Router
 from raftmq.client._produce.accumulator import (
     BATCH_HEADER_BYTES,
@@ -203,7 +203,7 @@ class Producer:
         thread-safe.
         """
         if key is None and self._needs_keys:
-            self._keyless()
+            self._keyless_partition()
         are_bytes = type(value) is bytes and (key is None or type(key) is bytes)
         is_plain = are_bytes and not (headers or timestamp_ms) and partition is None
         if is_plain and len(value or b"") + len(key or b"") < self._max_record_bytes // 2:
@@ -211,9 +211,9 @@ class Producer:
         size = encode(NewRecord(value, key, headers, timestamp_ms), self._router.metadata.clock).size
         topic = self._router.metadata.image.topics.get(self.topic) or self._topic
         if topic is not None and size > (most := self._record_bytes(topic)):
-            raise _too_large(size, most)
+            raise _too_large_error(size, most)
         if topic is not None and partition is not None and not 0 <= partition < len(topic.partitions):
-            raise self._unknown_partition(len(topic.partitions))
+            raise self._unknown_partition_error(len(topic.partitions))
 
     # -- many records
 
@@ -232,17 +232,19 @@ class Producer:
         which appends the batch only at exactly that offset; otherwise the future raises UnexpectedOffset. Raises the
         errors of `enqueue`.
         """
-        await self._after_unconfirmed()
+        await self._wait_for_unconfirmed()
         self._check_open()
         self._refresh_topic()
         check_are_records(records)
         if partition is None and expected_offset is not None:
             raise InvalidArgument("expected_offset requires an explicit partition", field="partition")
-        checked(broker_pb2.ProduceRequest)(expected_offset=expected_offset)  # raises here, in the caller's task
+        validating_constructor(broker_pb2.ProduceRequest)(
+            expected_offset=expected_offset
+        )  # raises here, in the caller's task
         if partition is None and any(record.key is not None for record in records):
             raise InvalidArgument("a batch with keyed records requires an explicit partition", field="partition")
         if partition is None or (self._needs_keys and any(record.key is None for record in records)):
-            partition = self._keyless()
+            partition = self._keyless_partition()
         sender = self._sender(partition)
         whole: asyncio.Future[BatchReceipt] = asyncio.get_running_loop().create_future()
         batch = sender.new_batch(whole)
@@ -259,7 +261,7 @@ class Producer:
             self._check_open()
             sender.raise_if_dead()
         except BaseException:
-            self._budget.give(batch.size)
+            self._budget.release(batch.size)
             raise
         sender.append_batch(batch)
         return whole
@@ -276,11 +278,11 @@ class Producer:
 
         Errors of records are raised by their receipts, not by this method.
         """
-        await self._after_unconfirmed()
+        await self._wait_for_unconfirmed()
         waiting: list[asyncio.Future[None]] = []
         for _, sender in sorted(self._senders.items()):
             sender.seal()
-            waiting += [batch.finished for batch in sender.unfinished()]
+            waiting += [batch.finished for batch in sender.unfinished_batches()]
         if waiting:
             self._affinity.check()
             await asyncio.wait(waiting)
@@ -292,7 +294,7 @@ class Producer:
         """
         try:
             try:
-                await self._after_unconfirmed()
+                await self._wait_for_unconfirmed()
             finally:
                 self._open = False
                 self._budget.close()
@@ -307,8 +309,8 @@ class Producer:
         # A partition never accepts a batch that has more records than its depth limit.
         records = min(self._settings.max_batch_records, topic.max_depth_records or 2**31)
         self._settings = replace(self._settings, max_batch_records=records)
-        self._limit_to(topic)
-        self._affinity.here()
+        self._apply_topic_limits(topic)
+        self._affinity.bind_to_running_loop()
         self._confirmed_at = asyncio.get_running_loop().time()
         self._open = True
         return self
@@ -318,7 +320,7 @@ class Producer:
 
     # -- inside
 
-    def _present_context(self) -> object:
+    def _capture_context(self) -> object:
         """Capture the caller's tracing context for a record that is enqueued later. Without tracing, this returns
         None.
         """
@@ -354,7 +356,7 @@ class Producer:
         await self._budget.take(size)
         return self._append(data, size, timestamp_ms, priority, key, partition)
 
-    async def _after_unconfirmed(self) -> None:
+    async def _wait_for_unconfirmed(self) -> None:
         if self._unconfirmed:
             async with self._confirming:
                 pass
@@ -400,15 +402,15 @@ class Producer:
             if self._image.topics is not self._topics:
                 self._refresh_topic()
             if partition is None:
-                partition = self._keyless() if key is None else partition_for_key(key, self._partitions)
+                partition = self._keyless_partition() if key is None else partition_for_key(key, self._partitions)
             elif key is None and self._needs_keys:
-                self._keyless()
+                self._keyless_partition()
             sender = self._senders.get(partition)
             if sender is None or partition >= self._partitions:
                 sender = self._sender(partition)
             return sender.append(data, size, timestamp_ms, priority)
         except BaseException:
-            self._budget.give(size)
+            self._budget.release(size)
             raise
 
     def _encode_one(
@@ -459,14 +461,14 @@ class Producer:
         if size > self._max_record_bytes:
             self._refresh_topic()
         if size > self._max_record_bytes:
-            raise _too_large(size, self._max_record_bytes)
+            raise _too_large_error(size, self._max_record_bytes)
 
     def rotate_partition(self) -> None:
         """Send the following records without a key to the next partition, without waiting for the batch to fill."""
         if self._sticky >= 0:
             self._sticky = self._next_sticky(self._sticky)
 
-    def _keyless(self) -> int:
+    def _keyless_partition(self) -> int:
         """Return the sticky partition for records without a key. Raises KeyRequired for a compacted topic."""
         if self._needs_keys:
             raise KeyRequired(f"{self.topic} is a compacted topic, so every record needs a key", field="key")
@@ -485,7 +487,7 @@ class Producer:
 
     def _sender(self, partition: int) -> PartitionSender:
         if not 0 <= partition < self._partitions:
-            raise self._unknown_partition(self._partitions)
+            raise self._unknown_partition_error(self._partitions)
         sender = self._senders.get(partition)
         if sender is None:
             sender = self._senders[partition] = PartitionSender(
@@ -494,14 +496,14 @@ class Producer:
                 self._router,
                 self._settings,
                 self._identities,
-                on_sealed=self._sealed,
-                on_finished=self._finished,
+                on_sealed=self._on_batch_sealed,
+                on_finished=self._on_batch_finished,
             )
             sender.max_batch_bytes = self._max_batch_bytes
             sender.start()
         return sender
 
-    def _limit_to(self, topic: TopicDescription) -> None:
+    def _apply_topic_limits(self, topic: TopicDescription) -> None:
         """Apply the limits and the number of partitions of `topic` to new records and batches."""
         most = self._settings.max_batch_bytes
         self._topic = topic
@@ -519,7 +521,7 @@ class Producer:
         most = topic.max_batch_bytes
         return most - BATCH_HEADER_BYTES if most else self._settings.max_batch_bytes
 
-    def _unknown_partition(self, partitions: int) -> UnknownPartition:
+    def _unknown_partition_error(self, partitions: int) -> UnknownPartition:
         """Return the error for a partition that is not known. If it was just added, a later attempt will find it."""
         self._affinity.call_soon(self._router.metadata.refresh_soon)
         return UnknownPartition(f"{self.topic} has partitions 0 to {partitions - 1}", field="partition")
@@ -529,14 +531,14 @@ class Producer:
         self._topics = self._image.topics
         topic = self._topics.get(self.topic)
         if topic is not None and topic is not self._topic:
-            self._limit_to(topic)
+            self._apply_topic_limits(topic)
 
-    def _sealed(self, partition: int) -> None:
+    def _on_batch_sealed(self, partition: int) -> None:
         if partition == self._sticky and self._partitions > 1:
             self._sticky = self._next_sticky(partition)
 
-    def _finished(self, batch: ProducerBatch) -> None:
-        self._budget.give(batch.size)
+    def _on_batch_finished(self, batch: ProducerBatch) -> None:
+        self._budget.release(batch.size)
         if batch.error is None:
             self._confirmed_at = batch.created
         elif batch.is_unawaited and batch.created > self._logged_at + 1:
@@ -549,6 +551,6 @@ class Producer:
         self._affinity.check()
 
 
-def _too_large(size: int, most: int) -> MessageTooLarge:
+def _too_large_error(size: int, most: int) -> MessageTooLarge:
     limit = f"{most} (the setting max_batch_bytes, less the batch header)"
     return MessageTooLarge(f"the record has {size} bytes before compression, but the limit is {limit}", field="value")

@@ -22,13 +22,13 @@ from uuid import uuid4
 from raftmq.client._consume.fetcher import FetchSettings
 from raftmq.client._net import protobuf_conversion
 from raftmq.client._net.event_loop import LoopAffinity
-from raftmq.client._net.protobuf_conversion import checked
+from raftmq.client._net.protobuf_conversion import validating_constructor
 from raftmq.client._net.router import Reply, Router
 from raftmq.client._produce.record_encoding import check_acks, to_record
 from raftmq.client.consumer import Consumer
 from raftmq.client.exchanges import Exchanges, Published, TopicReceipt, wire_headers
 from raftmq.client.retry import Result, may_retry_read
-from raftmq.client.tracing import sending, with_context
+from raftmq.client.tracing import trace_send, with_context
 from raftmq.client.types import Acks, BatchReceipt, ConsumedRecord, Headers, NewRecord
 from raftmq.common import grpc_status, rpc_methods
 from raftmq.common.rpc import Method
@@ -82,11 +82,11 @@ class _Attempts:
         self.outcome = Outcome.NOT_APPLIED
         """The combined outcome of the failed attempts: UNKNOWN once any of them may have been applied."""
 
-    async def repeat(self, attempt: Callable[[], Awaitable[Result]]) -> Result:
+    async def run_with_retries(self, attempt: Callable[[], Awaitable[Result]]) -> Result:
         """Retry `attempt` until it succeeds or the timeout expires, and return its result."""
         return await self._router.policy.call(attempt, may_retry_read, timeout_ms=self._timeout_ms)
 
-    async def ask(self, method: Method[Any, Reply], request: Any) -> Reply:
+    async def send_once(self, method: Method[Any, Reply], request: Any) -> Reply:
         """Send the request to one node, without retries."""
         self._count += 1
         spent_ms = int((self._loop.time() - self._began) * 1000)
@@ -117,7 +117,7 @@ class _Publish:
 
     async def run(self) -> Published:
         try:
-            await self._attempts.repeat(self._attempt)
+            await self._attempts.run_with_retries(self._attempt)
         except RaftmqError:
             if not self._answered:
                 raise
@@ -130,7 +130,7 @@ class _Publish:
     async def _attempt(self) -> None:
         """Make one attempt to publish. Raises the first retriable error."""
         try:
-            response = await self._attempts.ask(rpc_methods.PUBLISH, self._request)
+            response = await self._attempts.send_once(rpc_methods.PUBLISH, self._request)
         except RaftmqError as error:
             self._attempts.note(error)
             raise
@@ -225,7 +225,7 @@ class Requester:
         self._affinity.check()
         assert self._reading is not None
         if self._reading.done():
-            raise self._ended()
+            raise self._closed_error()
         correlation_id = uuid4().hex
         reply_headers = [(REPLY_TO, self.reply_to.encode()), (CORRELATION_ID, correlation_id.encode())]
         record = NewRecord(value, key, [*with_context(headers), *reply_headers])
@@ -257,7 +257,7 @@ class Requester:
     async def __aenter__(self) -> Self:
         await self._consumer.__aenter__()
         self._reading = asyncio.create_task(self._read(), name="raftmq-replies")
-        self._affinity.here()
+        self._affinity.bind_to_running_loop()
         return self
 
     async def __aexit__(self, *_: object) -> None:
@@ -277,9 +277,9 @@ class Requester:
         finally:
             for waiting in self._waiting.values():
                 if not waiting.done():
-                    waiting.set_exception(self._ended())
+                    waiting.set_exception(self._closed_error())
 
-    def _ended(self) -> RaftmqError:
+    def _closed_error(self) -> RaftmqError:
         reason = "the requester is closed" if self._failure is None else self._failure.message
         return Unavailable(f"no more replies are read from topic {self.reply_to}: {reason}", outcome=Outcome.UNKNOWN)
 
@@ -318,7 +318,7 @@ class PublishingClient:
         if not message_id:
             raise InvalidArgument("is required", field="message_id")
         check_acks(acks)
-        request = checked(broker_pb2.ProduceRequest)(
+        request = validating_constructor(broker_pb2.ProduceRequest)(
             topic=topic,
             partition=partition,
             records=[to_record(record, self._router.metadata.clock) for record in records],
@@ -331,7 +331,7 @@ class PublishingClient:
         async def attempt() -> tuple[BatchReceipt, ...]:
             nonlocal reason
             try:
-                receipts = _receipts(await attempts.ask(rpc_methods.PRODUCE, request))
+                receipts = _receipts(await attempts.send_once(rpc_methods.PRODUCE, request))
             except RaftmqError as error:
                 attempts.note(error)
                 reason = error if reason is None or not isinstance(error, DeadlineExceeded) else reason
@@ -339,8 +339,8 @@ class PublishingClient:
             return tuple(map(attempts.receipt, receipts))
 
         try:
-            with sending(topic, records, message_id=message_id):
-                return await attempts.repeat(attempt)
+            with trace_send(topic, records, message_id=message_id):
+                return await attempts.run_with_retries(attempt)
         except DeadlineExceeded as error:
             if reason is None or error.outcome is Outcome.APPLIED:
                 raise
@@ -415,7 +415,7 @@ class PublishingClient:
         if not isinstance(routing_key, str):
             raise InvalidArgument(f"must be a str, not {type(routing_key).__name__}", field="routing_key")
         clock = self._router.metadata.clock
-        with sending(exchange, records, message_id=message_id) as sent:
+        with trace_send(exchange, records, message_id=message_id) as sent:
             request = exchanges_pb2.PublishRequest(
                 exchange=exchange,
                 routing_key=routing_key,

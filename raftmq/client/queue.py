@@ -16,20 +16,20 @@ from os import getpid
 from socket import gethostname
 from typing import TYPE_CHECKING, Self
 
-from raftmq.client._net.connection import Load
+from raftmq.client._net.connection import CallSize
 from raftmq.client._net.event_loop import LoopAffinity
 from raftmq.client._net.protobuf_conversion import in_range, partitions_of
 from raftmq.client._net.router import Router
 from raftmq.client._queue.acknowledgements import AckReceipt as AckReceipt
 from raftmq.client._queue.acknowledgements import Results, Settler, SettleResult, tokens_of
 from raftmq.client._queue.handler_loop import AsyncHandle, MessageHandler, OnAcknowledged
-from raftmq.client._queue.key_ordering import KeyRun, first_of_keys
-from raftmq.client._queue.leases import Delivery, Lease, Leases
+from raftmq.client._queue.key_ordering import KeyRun, first_per_key
+from raftmq.client._queue.leases import Lease, LeasedDelivery, Leases
 from raftmq.client._queue.prefetch import Demand
 from raftmq.client._queue.stop_limit import StopLimit
 from raftmq.client.queue_message import QueueMessage as QueueMessage
 from raftmq.client.queue_message import ack_and_publish
-from raftmq.client.retry import RetryCheck, may_retry_receive, past_quotas
+from raftmq.client.retry import RetryCheck, may_retry_receive, retry_while_throttled
 from raftmq.client.types import Acks, NewRecord
 from raftmq.common import rpc_methods
 from raftmq.errors import InternalError, InvalidArgument, QueuePaused, RaftmqError, Unavailable, UnknownPartition
@@ -138,17 +138,17 @@ class QueueWorker:
     async def __anext__(self) -> QueueMessage:
         """Return the next message, waiting for as long as it takes."""
         self._affinity.check()
-        self._demand.ask(self._loop.time())
-        messages = self._next(1) or await self._wait_for_next()
-        self._give(messages)
+        self._demand.note_request(self._loop.time())
+        messages = self._next_messages(1) or await self._wait_for_next()
+        self._note_handed_out(messages)
         return messages[0]
 
-    def _give(self, messages: Sequence[QueueMessage]) -> None:
+    def _note_handed_out(self, messages: Sequence[QueueMessage]) -> None:
         """Record that `messages` are being handed to the application."""
         now = self._loop.time()
         for message in messages:
             message.delivery.taken = now
-        self._demand.give(now)
+        self._demand.note_delivered(now)
         self._wake()
         self._schedule_idle_check()
 
@@ -157,7 +157,7 @@ class QueueWorker:
         self._demand.asking += 1
         self._wake()
         try:
-            while not (messages := self._next(1)):
+            while not (messages := self._next_messages(1)):
                 if self._error is not None:
                     raise self._error
                 if self._is_closing:
@@ -171,7 +171,7 @@ class QueueWorker:
             self._demand.asking -= 1
         return messages
 
-    def _next(self, most: int) -> list[QueueMessage]:
+    def _next_messages(self, most: int) -> list[QueueMessage]:
         """Return the next messages whose leases are certainly valid.
 
         Other workers may already have the remaining messages. Those are released, because their lease may still be
@@ -192,7 +192,7 @@ class QueueWorker:
                 self._release([message])
         return messages
 
-    def _offer(self, message: QueueMessage) -> None:
+    def _make_available(self, message: QueueMessage) -> None:
         """Make a message available that was waiting for an earlier one with the same key."""
         self._ready.append(message)
         self._changed.set()
@@ -250,7 +250,7 @@ class QueueWorker:
         self._capacity += self._demand.widen(concurrency * self._settings.key_run_max)
         await MessageHandler(_WorkerSource(self), handle, concurrency).run(stop)
 
-    def _around(self, handle: AsyncHandle) -> AsyncHandle:
+    def _wrap_handler(self, handle: AsyncHandle) -> AsyncHandle:
         """Return the function that `run` calls for each message. A traced worker wraps `handle` in a span."""
         return handle
 
@@ -281,15 +281,15 @@ class QueueWorker:
     # -- start and stop ----------------------------------------------------------------------------------------------
 
     async def __aenter__(self) -> Self:
-        with self._affinity.opening():
+        with self._affinity.bind_while_opening():
             chosen = self._settings.partitions
             wanted = partitions_of(await self._router.metadata.topic(self.topic, chosen), chosen)
         self._loop = asyncio.get_running_loop()
-        self._leases = Leases(self._settler, self._freed, self._settings.lease_ms)
+        self._leases = Leases(self._settler, self._free_prefetch_slots, self._settings.lease_ms)
         self._demand.leave(self._loop.time())
         self._start_polls(wanted)
         if self._settings.partitions is None:
-            self._router.metadata.watchers.add(self._follow_topic)
+            self._router.metadata.watchers.add(self._add_new_partitions)
         return self
 
     def _start_polls(self, partitions: Sequence[int]) -> None:
@@ -298,7 +298,7 @@ class QueueWorker:
             name = f"raftmq-queue-{self.topic}-{partition}"
             self._polls[partition] = asyncio.create_task(self._poll(partition), name=name)
 
-    def _follow_topic(self) -> None:
+    def _add_new_partitions(self) -> None:
         """Start polling the partitions that were added to the topic after this worker was opened."""
         topic = self._router.metadata.image.topics.get(self.topic)
         if topic is not None:
@@ -313,7 +313,7 @@ class QueueWorker:
         During an outage, it gives up on those after eight seconds.
         """
         self._is_closing = True
-        self._router.metadata.watchers.discard(self._follow_topic)
+        self._router.metadata.watchers.discard(self._add_new_partitions)
         self._changed.set()
         for poll in self._polls.values():
             poll.cancel()
@@ -325,9 +325,9 @@ class QueueWorker:
             run.end()
         back = list(self._ready)
         self._ready = deque()
-        with self._stop_limit.running():
+        with self._stop_limit.enforce():
             await asyncio.gather(_release_all(back), *self._releases)
-            await asyncio.gather(*(settler.drained() for settler in self._settlers.values()))
+            await asyncio.gather(*(settler.wait_until_drained() for settler in self._settlers.values()))
         if self._polls:
             await self._leases.close()
         await self._calls.leave(self._polls, ENDING_MS)
@@ -343,11 +343,11 @@ class QueueWorker:
             )
         return settler
 
-    def _forget(self, delivery: Delivery) -> None:
+    def _forget(self, delivery: LeasedDelivery) -> None:
         """Stop tracking a message that is acknowledged or rejected, or that was handed to another process."""
         self._leases.forget(delivery)
 
-    def _abandoned(self, delivery: Delivery) -> None:
+    def _on_message_abandoned(self, delivery: LeasedDelivery) -> None:
         """Handle a message whose object the application discarded without acknowledging or rejecting it. Any thread may
         call this.
         """
@@ -355,7 +355,7 @@ class QueueWorker:
             with contextlib.suppress(RuntimeError):  # the event loop has ended
                 self._loop.call_soon_threadsafe(self._abandon, delivery)
 
-    def _abandon(self, delivery: Delivery) -> None:
+    def _abandon(self, delivery: LeasedDelivery) -> None:
         if not self._is_closing and self._leases.abandon(delivery) and not self._has_warned:
             self._has_warned = True
             _log.warning(
@@ -364,7 +364,7 @@ class QueueWorker:
                 delivery,
             )
 
-    def _freed(self, messages: int) -> None:
+    def _free_prefetch_slots(self, messages: int) -> None:
         """Make room in the prefetch buffer for this many more messages."""
         self._capacity += messages
         self._wake()
@@ -376,12 +376,12 @@ class QueueWorker:
 
     # -- polling -----------------------------------------------------------------------------------------------------
 
-    def _wanted(self) -> int:
+    def _count_to_request(self) -> int:
         """Return how many more messages to request."""
-        return min(self._capacity, self._demand.wanted(len(self._ready) + self._reserved))
+        return min(self._capacity, self._demand.count_to_fetch(len(self._ready) + self._reserved))
 
     def _is_due(self) -> bool:
-        return self._demand.is_due(self._wanted(), len(self._ready) + self._reserved)
+        return self._demand.is_due(self._count_to_request(), len(self._ready) + self._reserved)
 
     async def _poll(self, partition: int) -> None:
         """Poll a partition until the worker closes.
@@ -396,8 +396,10 @@ class QueueWorker:
                 while not is_due:
                     self._wants_messages.clear()
                     await self._wants_messages.wait()
-                    is_due = self._wanted() > 0  # polls that were woken together may have reserved all capacity
-                count = max(1, min(self._wanted() // len(self._polls), self._demand.poll_max))
+                    is_due = (
+                        self._count_to_request() > 0
+                    )  # polls that were woken together may have reserved all capacity
+                count = max(1, min(self._count_to_request() // len(self._polls), self._demand.poll_max))
                 reserved = _Reservation(self, count)
                 try:
                     received = await self._receive(partition, count, reserved)
@@ -405,8 +407,8 @@ class QueueWorker:
                     reserved.end()
                 if received < count:  # the partition has no more messages now
                     self._has_none(partition)
-                while received < count and self._wanted() > 0:
-                    count = max(1, self._wanted() // len(self._polls))
+                while received < count and self._count_to_request() > 0:
+                    count = max(1, self._count_to_request() // len(self._polls))
                     received = await self._wait_at(partition, count)
         except RaftmqError as error:
             self._error = error
@@ -417,7 +419,7 @@ class QueueWorker:
 
     def _reserve(self, messages: int) -> None:
         self._reserved += messages
-        self._freed(-messages)
+        self._free_prefetch_slots(-messages)
 
     def _has_none(self, partition: int) -> None:
         self._unpolled.discard(partition)
@@ -464,15 +466,15 @@ class QueueWorker:
         """Add received messages to the prefetch buffer, and return those that do not fit, for the caller to release."""
         if not messages:
             return messages
-        fitting = self._capacity if self._demand.is_ahead else self._wanted()
+        fitting = self._capacity if self._demand.is_ahead else self._count_to_request()
         kept = messages if self._is_closing else messages[: max(0, fitting)]
         self._capacity -= len(messages)
         lease = messages[0].delivery.lease
-        self._leases.hold(map(_delivery_of, messages), lease)
+        self._leases.start_renewing(map(_delivery_of, messages), lease)
         if kept and lease.is_suspect and not self._leases.admit_suspect(kept[0].delivery):
             return messages
         self._lease_s = max(self._lease_s, lease.length_ms / 1000)
-        self._ready.extend(kept if self._settings.key_run_max == 1 else first_of_keys(self, kept))
+        self._ready.extend(kept if self._settings.key_run_max == 1 else first_per_key(self, kept))
         if kept:
             self._changed.set()
             self._schedule_idle_check()
@@ -497,7 +499,7 @@ class QueueWorker:
         if self._demand.idle_at(self._lease_s) > self._loop.time():
             self._schedule_idle_check()
             return
-        self._demand.be_idle()
+        self._demand.become_idle()
         back = list(self._ready)
         self._ready = deque()
         if back:
@@ -513,7 +515,7 @@ class QueueWorker:
         """
         while True:
             try:
-                return await past_quotas(
+                return await retry_while_throttled(
                     lambda: self._calls.ask(request, may_retry_receive, self._settings.unavailable_timeout_ms)
                 )
             except QueuePaused as paused:
@@ -540,9 +542,9 @@ class QueueWorker:
     if not TYPE_CHECKING:  # deprecated names, hidden from editors
         asked = polled
         settler = _settler
-        freed = _freed
+        freed = _free_prefetch_slots
         forget = let_go = _forget
-        abandoned = passed_over = _abandoned
+        abandoned = passed_over = _on_message_abandoned
 
     def __dir__(self) -> list[str]:
         return [name for name in super().__dir__() if name not in _FORMER]
@@ -623,12 +625,12 @@ class ReceiveCalls:
                     rpc_methods.RECEIVE,
                     request,
                     timeout_ms=wait_ms + ANSWER_MARGIN_MS,
-                    load=Load(received=request.max_bytes),
+                    load=CallSize(received=request.max_bytes),
                 )
             except BaseException:
-                settler.not_acked(acks)
+                settler.requeue_acks(acks)
                 raise
-            settler.acked(acks, response)
+            settler.report_ack_results(acks, response)
             return response, sent + response.waited.ToMilliseconds() / 1000
 
         def judge(error: RaftmqError) -> bool:
@@ -671,22 +673,22 @@ class _WorkerSource:
     def __init__(self, worker: QueueWorker) -> None:
         self._worker = worker
         self.changed = worker._changed
-        self.asks(1)
+        self.request_messages(1)
 
     @property
     def is_over(self) -> bool:
         return self._worker._is_closing
 
-    def asks(self, tasks: int) -> None:
-        self._worker._demand.ask(self._worker._loop.time(), tasks)
+    def request_messages(self, tasks: int) -> None:
+        self._worker._demand.note_request(self._worker._loop.time(), tasks)
 
-    def around(self, handle: AsyncHandle) -> AsyncHandle:
-        return self._worker._around(handle)
+    def wrap_handler(self, handle: AsyncHandle) -> AsyncHandle:
+        return self._worker._wrap_handler(handle)
 
     def take(self, free: int) -> list[QueueMessage]:
         worker = self._worker
-        if messages := worker._next(free):
-            worker._give(messages)
+        if messages := worker._next_messages(free):
+            worker._note_handed_out(messages)
         elif worker._error is not None:
             raise worker._error
         return messages
@@ -695,7 +697,7 @@ class _WorkerSource:
         message.delivery.taken = None
         self._worker._ready.appendleft(message)
 
-    def waits(self, free: int) -> None:
+    def adjust_waiting(self, free: int) -> None:
         self._worker._demand.asking += free
         self._worker._wake()
 
@@ -727,8 +729,8 @@ class _WorkerSource:
         finally:
             del self._worker._leases.on_lost[on_lost]
 
-    def stopping(self) -> contextlib.AbstractContextManager[None]:
-        return self._worker._stop_limit.running()
+    def limit_stop_time(self) -> contextlib.AbstractContextManager[None]:
+        return self._worker._stop_limit.enforce()
 
 
 class _Acknowledgement:
@@ -750,4 +752,4 @@ class _Acknowledgement:
 
 
 async def _release_all(messages: Sequence[QueueMessage]) -> None:
-    await asyncio.gather(*(message._give_back() for message in messages), return_exceptions=True)
+    await asyncio.gather(*(message._release_unseen() for message in messages), return_exceptions=True)

@@ -9,7 +9,13 @@ from dataclasses import dataclass, replace
 from datetime import datetime
 from typing import Any, Literal, Unpack
 
-from raftmq.client._net.protobuf_conversion import checked, in_range, to_duration, to_timestamp, unknown_option
+from raftmq.client._net.protobuf_conversion import (
+    in_range,
+    to_duration,
+    to_timestamp,
+    unknown_option_error,
+    validating_constructor,
+)
 from raftmq.client._net.router import DEFAULT_TIMEOUT_MS, SHARES, ClientPart
 from raftmq.client._queue.acknowledgements import SettleKind, SettleOptions, settle_request
 from raftmq.client.retry import may_retry_read, may_retry_receive
@@ -217,7 +223,7 @@ class Queues(ClientPart):
         Use `alter_group` to change individual settings. Raises InvalidArgument naming the field, UnknownTopic and
         UnexpectedVersion.
         """
-        request = checked(queue_pb2.SetGroupRequest)(
+        request = validating_constructor(queue_pb2.SetGroupRequest)(
             topic=topic,
             group=group,
             settings=settings_to_proto(settings or QueueSettings()),
@@ -236,7 +242,7 @@ class Queues(ClientPart):
         naming the field, UnknownQueueGroup and UnknownTopic.
         """
         for name in sorted(changes.keys() - QueueChanges.__annotations__.keys()):
-            raise unknown_option(name, "a queue group", QueueChanges.__annotations__, {}, prefix="settings.")
+            raise unknown_option_error(name, "a queue group", QueueChanges.__annotations__, {}, prefix="settings.")
 
         async def attempt() -> QueueGroupDescription:
             matches = [
@@ -257,20 +263,20 @@ class Queues(ClientPart):
 
     async def delete_group(self, topic: str, group: str, *, timeout_ms: int = DEFAULT_TIMEOUT_MS) -> None:
         """Delete a queue group and its state, but keep the records. Raises UnknownQueueGroup and UnknownTopic."""
-        request = checked(queue_pb2.DeleteGroupRequest)(topic=topic, group=group)
+        request = validating_constructor(queue_pb2.DeleteGroupRequest)(topic=topic, group=group)
         await self._write(rpc_methods.DELETE_GROUP, request, timeout_ms)
 
     async def list_groups(
         self, topic: str = "", *, timeout_ms: int = DEFAULT_TIMEOUT_MS
     ) -> tuple[QueueGroupDescription, ...]:
         """Return the queue groups of `topic`, or of all topics if it is empty."""
-        request = checked(queue_pb2.ListGroupsRequest)(topic=topic)
+        request = validating_constructor(queue_pb2.ListGroupsRequest)(topic=topic)
         response = await self._read(rpc_methods.LIST_GROUPS, request, timeout_ms)
         return tuple(map(_group, response.groups))
 
     async def list_temporary(self, name_contains: str = "", *, timeout_ms: int = DEFAULT_TIMEOUT_MS) -> TemporaryQueues:
         """Return the temporary AMQP queues, which nodes keep in memory."""
-        request = checked(queue_pb2.ListTemporaryQueuesRequest)(name_contains=name_contains)
+        request = validating_constructor(queue_pb2.ListTemporaryQueuesRequest)(name_contains=name_contains)
         return TemporaryQueues.of(await self._read(rpc_methods.LIST_TEMPORARY_QUEUES, request, timeout_ms))
 
     async def describe_group(
@@ -279,7 +285,7 @@ class Queues(ClientPart):
         """Return a queue group's settings, and its message counts by state for each partition. Raises
         UnknownQueueGroup.
         """
-        request = checked(queue_pb2.DescribeGroupRequest)(topic=topic, group=group)
+        request = validating_constructor(queue_pb2.DescribeGroupRequest)(topic=topic, group=group)
         response = await self._read(rpc_methods.DESCRIBE_GROUP, request, timeout_ms)
         counts = sorted(
             (from_message(QueueCounts, partition_counts) for partition_counts in response.partitions),
@@ -306,11 +312,11 @@ class Queues(ClientPart):
         A page holds about 1 MiB at most, and may be empty even if more follow. The next offset is None after the last.
         """
         wanted = queue_pb2.MessageState.Value(f"MESSAGE_STATE_{state.upper()}")
-        request = checked(queue_pb2.PeekRequest)(
+        request = validating_constructor(queue_pb2.PeekRequest)(
             topic=topic, group=group, partition=partition, state=wanted, offset=offset, max_messages=max_messages
         )
         answer = await self._read(rpc_methods.PEEK, request, timeout_ms)
-        messages = tuple(_peeked(partition, answer.topic_id, message) for message in answer.messages)
+        messages = tuple(_to_peeked_message(partition, answer.topic_id, message) for message in answer.messages)
         return messages, answer.next_offset if answer.HasField("next_offset") else None
 
     async def receive(
@@ -339,7 +345,7 @@ class Queues(ClientPart):
         UnknownTopic, QueuePaused, and the last error if no partition responded.
         """
         in_range(1, 10_000, max_messages=max_messages, key_run_max=key_run_max)
-        request = checked(queue_pb2.ReceiveRequest)(
+        request = validating_constructor(queue_pb2.ReceiveRequest)(
             topic=topic,
             group=group,
             max_messages=max_messages,
@@ -355,7 +361,7 @@ class Queues(ClientPart):
             timeout_ms=SHARES * (wait_ms + RECEIVE_MARGIN_MS),
             judge=may_retry_receive,
         )
-        return [_received(wire) for wire in response.messages]
+        return [_to_received_message(wire) for wire in response.messages]
 
     async def settle(
         self,
@@ -382,7 +388,7 @@ class Queues(ClientPart):
         # Retries are safe: settling or extending a token again in the same way gets the same response.
         response = await self._router.to_any(method, request, timeout_ms=timeout_ms, judge=may_retry_read)
         return SettledTokens(
-            _refused(response),
+            _errors_by_position(response),
             tuple(getattr(response, "at_end", ())),
             tuple(getattr(response, "already_processed", ())),
         )
@@ -403,9 +409,11 @@ class Queues(ClientPart):
         This also extends the other messages that share these leases, unless `alone` is set. See `QueueMessage.extend`.
         """
         lease = None if lease_ms is None else to_duration(lease_ms)
-        request = checked(queue_pb2.ExtendRequest)(topic=topic, group=group, tokens=tokens, lease=lease, alone=alone)
+        request = validating_constructor(queue_pb2.ExtendRequest)(
+            topic=topic, group=group, tokens=tokens, lease=lease, alone=alone
+        )
         response = await self._router.to_any(rpc_methods.EXTEND, request, timeout_ms=timeout_ms, judge=may_retry_read)
-        return SettledTokens(_refused(response))
+        return SettledTokens(_errors_by_position(response))
 
     async def redrive(
         self,
@@ -433,7 +441,7 @@ class Queues(ClientPart):
         Raises InvalidArgument, UnknownQueueGroup. If only some partitions fail, their results have the error.
         """
         chosen = _filter(offsets, reason, error_contains, parked_after, parked_before)
-        request = checked(queue_pb2.RedriveRequest)(
+        request = validating_constructor(queue_pb2.RedriveRequest)(
             topic=topic,
             group=group,
             partition=partition,
@@ -478,7 +486,7 @@ class Queues(ClientPart):
         The records stay in the topic. With `dry_run`, they are only counted. See `redrive` for `topic_id` and the
         errors.
         """
-        request = checked(queue_pb2.DropParkedRequest)(
+        request = validating_constructor(queue_pb2.DropParkedRequest)(
             topic=topic,
             group=group,
             partition=partition,
@@ -515,7 +523,7 @@ class Queues(ClientPart):
 
         Raises InvalidArgument, UnknownQueueGroup, and the error of a partition that failed.
         """
-        request = checked(queue_pb2.FindProcessedKeysRequest)(
+        request = validating_constructor(queue_pb2.FindProcessedKeysRequest)(
             topic=topic, group=group, keys=keys, partitions=partitions
         )
         response = await self._read(rpc_methods.FIND_PROCESSED_KEYS, request, timeout_ms)
@@ -535,7 +543,7 @@ class Queues(ClientPart):
         Other queue groups of a destination receive the messages a second time. If there are any, this raises
         PreconditionFailed unless `allow_duplicates` is set.
         """
-        request = checked(queue_pb2.MoveBackRequest)(
+        request = validating_constructor(queue_pb2.MoveBackRequest)(
             topic=topic, group=group, max_messages=max_messages, allow_duplicates=allow_duplicates
         )
         response = await self._write(rpc_methods.MOVE_BACK, request, timeout_ms)
@@ -549,7 +557,7 @@ class Queues(ClientPart):
         The records stay in the topic. An empty `partitions` selects all. Raises UnknownQueueGroup, ClusterTooOld, and
         the error of a partition that failed, in which case others may have been purged.
         """
-        request = checked(queue_pb2.PurgeRequest)(topic=topic, group=group, partitions=partitions)
+        request = validating_constructor(queue_pb2.PurgeRequest)(topic=topic, group=group, partitions=partitions)
         return int((await self._write(rpc_methods.PURGE, request, timeout_ms)).purged)
 
     async def seek(
@@ -570,13 +578,13 @@ class Queues(ClientPart):
 
         Raises InvalidArgument, UnknownQueueGroup, and the error of a partition that failed.
         """
-        request = checked(queue_pb2.SeekGroupRequest)(
+        request = validating_constructor(queue_pb2.SeekGroupRequest)(
             topic=topic, group=group, partitions=partitions, topic_id=topic_id
         )
         if isinstance(position, datetime):
             request.appended_at.CopyFrom(to_timestamp(position, "position"))
         elif isinstance(position, int):
-            request.MergeFrom(checked(queue_pb2.SeekGroupRequest)(offset=position))
+            request.MergeFrom(validating_constructor(queue_pb2.SeekGroupRequest)(offset=position))
         elif position in ("earliest", "latest"):
             setattr(request, position, True)
         else:
@@ -597,7 +605,7 @@ class Queues(ClientPart):
 
         Raises UnknownQueueGroup, UnknownPartition, and the error of a partition that failed.
         """
-        request = checked(queue_pb2.ResumeGroupRequest)(topic=topic, group=group, partitions=partitions)
+        request = validating_constructor(queue_pb2.ResumeGroupRequest)(topic=topic, group=group, partitions=partitions)
         response = await self._write(rpc_methods.RESUME_GROUP, request, timeout_ms)
         for failure in response.failures:
             raise grpc_status.from_message(failure.error)
@@ -618,14 +626,14 @@ class Queues(ClientPart):
 
         Returns the groups that will not get it, and those for which it was too late. Raises OffsetOutOfRange.
         """
-        request = checked(queue_pb2.CancelScheduledRequest)(
+        request = validating_constructor(queue_pb2.CancelScheduledRequest)(
             topic=topic, group=group, partition=partition, offset=offset, topic_id=topic_id
         )
         response = await self._write(rpc_methods.CANCEL_SCHEDULED, request, timeout_ms)
         return tuple(response.cancelled), tuple(response.too_late)
 
 
-def _refused(response: Any) -> dict[int, RaftmqError]:
+def _errors_by_position(response: Any) -> dict[int, RaftmqError]:
     return {failure.position: grpc_status.from_message(failure.error) for failure in response.failures}
 
 
@@ -647,7 +655,7 @@ def settings_to_proto(settings: QueueSettings) -> queue_pb2.QueueGroupSettings:
 
 def _group(wire: queue_pb2.QueueGroupInfo) -> QueueGroupDescription:
     def read(message: queue_pb2.QueueGroupSettings) -> QueueSettings:
-        settings: dict[str, Any] = QUEUE_GROUP_SETTINGS.given(message, strict=False)
+        settings: dict[str, Any] = QUEUE_GROUP_SETTINGS.explicit_values(message, strict=False)
         return QueueSettings(**settings)
 
     effective = read(wire.effective_settings) if wire.HasField("effective_settings") else None
@@ -656,7 +664,7 @@ def _group(wire: queue_pb2.QueueGroupInfo) -> QueueGroupDescription:
     )
 
 
-def _peeked(partition: int, topic_id: int, wire: queue_pb2.PeekedMessage) -> PeekedMessage:
+def _to_peeked_message(partition: int, topic_id: int, wire: queue_pb2.PeekedMessage) -> PeekedMessage:
     record = wire.record
     return from_message(
         PeekedMessage,
@@ -669,7 +677,7 @@ def _peeked(partition: int, topic_id: int, wire: queue_pb2.PeekedMessage) -> Pee
     )
 
 
-def _received(wire: queue_pb2.QueueMessage) -> ReceivedMessage:
+def _to_received_message(wire: queue_pb2.QueueMessage) -> ReceivedMessage:
     record = wire.record
     return ReceivedMessage(
         wire.partition,
@@ -692,7 +700,9 @@ def _filter(
     parked_after: datetime | None,
     parked_before: datetime | None,
 ) -> queue_pb2.ParkedFilter:
-    chosen = checked(queue_pb2.ParkedFilter)(offsets=offsets, reason=reason, error_contains=error_contains)
+    chosen = validating_constructor(queue_pb2.ParkedFilter)(
+        offsets=offsets, reason=reason, error_contains=error_contains
+    )
     if parked_after is not None:
         chosen.parked_after.CopyFrom(to_timestamp(parked_after, "parked_after"))
     if parked_before is not None:

@@ -13,9 +13,9 @@ from typing import Any, Concatenate, ParamSpec, Protocol, Self, TypeVar
 
 from raftmq.client._net.event_loop import check_loop, is_cancelled
 from raftmq.client._queue.acknowledgements import AckReceipt, SettleCallback, SettleKind, Settler, SettleResult
-from raftmq.client._queue.leases import Delivery, Leases
 from raftmq.client._queue.leases import Lease as Lease
-from raftmq.client.tracing import processing, sending, with_work
+from raftmq.client._queue.leases import LeasedDelivery, Leases
+from raftmq.client.tracing import processing, trace_send, with_work
 from raftmq.client.types import Acks, BatchReceipt, NewRecord
 from raftmq.errors import InvalidArgument, LeaseExpired, Outcome, PreconditionFailed, RaftmqError, Unavailable
 from raftmq.v1 import queue_pb2
@@ -26,7 +26,8 @@ worker has.
 """
 
 RETURNS_MAX = 10
-"""After this many deliveries without a failure, a cancelled handler counts as a failure. See `QueueMessage._hand_back`.
+"""After this many deliveries without a failure, a cancelled handler counts as a failure. See
+`QueueMessage._return_to_queue`.
 """
 
 P = ParamSpec("P")
@@ -42,8 +43,8 @@ class MessageOwner(Protocol):
     _leases: Leases
 
     def _settler(self, partition: int) -> Settler: ...
-    def _forget(self, delivery: Delivery) -> None: ...
-    def _abandoned(self, delivery: Delivery) -> None: ...
+    def _forget(self, delivery: LeasedDelivery) -> None: ...
+    def _on_message_abandoned(self, delivery: LeasedDelivery) -> None: ...
 
 
 class KeyOrder(Protocol):
@@ -51,9 +52,9 @@ class KeyOrder(Protocol):
 
     is_broken: bool
 
-    def go_on(self) -> None: ...
+    def release_next(self) -> None: ...
     def end(self) -> None: ...
-    async def until_acknowledged(self) -> None: ...
+    async def wait_for_earlier_acks(self) -> None: ...
     def acknowledge(self, message: QueueMessage, callback: SettleCallback) -> None: ...
 
 
@@ -147,7 +148,7 @@ class QueueMessage:
         """Whether an open transaction will acknowledge the message."""
         self._processing: contextlib.AbstractContextManager[object] | None = None
         """The ``async with`` block that the application is in."""
-        self.delivery = Delivery(self.topic, self.partition, self.offset, self.token, lease)
+        self.delivery = LeasedDelivery(self.topic, self.partition, self.offset, self.token, lease)
         """The worker's internal state for the message."""
         self.is_settled = False
         """Whether the application has settled the message, or handed it to another process."""
@@ -158,7 +159,7 @@ class QueueMessage:
     def __del__(self) -> None:
         """Notify the worker if the message is garbage-collected without being acknowledged or rejected."""
         if not getattr(self, "is_settled", True):
-            self._worker._abandoned(self.delivery)
+            self._worker._on_message_abandoned(self.delivery)
 
     @property
     def group(self) -> str:
@@ -213,7 +214,7 @@ class QueueMessage:
         if undelivered:
             self._requested = None
             check_loop("the message", self.delivery.lease.loop)
-            await self._give_back()
+            await self._release_unseen()
         else:
             await self._settle(SettleKind.RELEASE)
 
@@ -270,13 +271,13 @@ class QueueMessage:
         if alone and not self.is_settled:
             self._worker._leases.watch(self.delivery)
 
-    async def _give_back(self) -> None:
+    async def _release_unseen(self) -> None:
         """Release a message that the application has not seen, which does not count as a delivery."""
         self._leave_key()
         try:
-            await self._worker._settler(self.partition).give_back(self.token)
+            await self._worker._settler(self.partition).release_unseen(self.token)
         except BaseException as failure:
-            self._failed(failure)
+            self._on_settle_failed(failure)
             raise
         self.settled()
 
@@ -294,18 +295,18 @@ class QueueMessage:
         settler = self._worker._settler(self.partition)
         try:
             if self._key_run is not None and kind is not SettleKind.RELEASE:
-                await self._key_run.until_acknowledged()
+                await self._key_run.wait_for_earlier_acks()
             result = await settler.settle(self.token, kind, delay_ms, reason, error, processed_key)
         except BaseException as failure:
-            self._failed(failure)
+            self._on_settle_failed(failure)
             raise
         if kind in (SettleKind.ACK, SettleKind.PARK):
-            self._closed()
+            self._mark_finished()
         else:
             self.settled()
         return result
 
-    def _closed(self) -> None:
+    def _mark_finished(self) -> None:
         """Mark an acknowledged or dead-lettered message as finished, and make the next message with its key
         available.
         """
@@ -313,7 +314,7 @@ class QueueMessage:
         self._key_run = None
         self.settled()
         if run is not None:
-            run.go_on()
+            run.release_next()
 
     def _leave_key(self) -> None:
         """Requeue the prefetched messages that follow this one with the same key, because this one may be redelivered
@@ -324,7 +325,7 @@ class QueueMessage:
         if run is not None:
             run.end()
 
-    def _failed(self, failure: BaseException) -> None:
+    def _on_settle_failed(self, failure: BaseException) -> None:
         """Handle an acknowledgement or rejection that failed. If it certainly was not applied, the message stays leased
         to this consumer.
         """
@@ -371,7 +372,7 @@ class QueueMessage:
         if error is None and self._has_pending_settlement:
             error = await self._find_settle_error()
         if error is not None:
-            await self._hand_back(error)
+            await self._return_to_queue(error)
         elif self._needs_ack:
             await self.ack()
 
@@ -400,7 +401,7 @@ class QueueMessage:
                 await self._requested(self)
         return None if self.is_settled else self._settle_error
 
-    async def _hand_back(self, error: BaseException) -> bool:
+    async def _return_to_queue(self, error: BaseException) -> bool:
         """Return the message to the queue because processing raised `error`, unless it is already acknowledged or
         rejected.
 
@@ -434,26 +435,26 @@ async def ack_and_publish(
     settler = messages[0]._worker._settler(messages[0].partition)
     records = with_work(records)
     try:
-        with sending(messages[0].topic, records, is_fixed=True):
+        with trace_send(messages[0].topic, records, is_fixed=True):
             tokens = [message.token for message in messages]
-            await after_earlier_ones(messages)
+            await wait_for_earlier_acks(messages)
             receipt = await settler.ack_and_publish(tokens, processed_keys, records, acks)
     except RaftmqError as error:
         for message in messages:
-            message._failed(error)
+            message._on_settle_failed(error)
         raise
     _forget([messages[at] for at in receipt.already_processed] if receipt.receipt is None else messages)
     return receipt
 
 
-async def after_earlier_ones(messages: Sequence[QueueMessage]) -> None:
+async def wait_for_earlier_acks(messages: Sequence[QueueMessage]) -> None:
     """Wait until all earlier messages with the same keys are acknowledged.
 
     Raises LeaseExpired if one of them may be redelivered instead.
     """
     for message in messages:
         if message._key_run is not None:
-            await message._key_run.until_acknowledged()
+            await message._key_run.wait_for_earlier_acks()
 
 
 def _is_over(error: BaseException) -> bool:
@@ -465,4 +466,4 @@ def _is_over(error: BaseException) -> bool:
 
 def _forget(messages: Sequence[QueueMessage]) -> None:
     for message in messages:
-        message._closed()
+        message._mark_finished()

@@ -118,7 +118,7 @@ class OutcomeTracker:
         return with_outcome(error, Outcome.UNKNOWN) if doubtful else error
 
 
-async def past_quotas(attempt: Callable[[], Awaitable[Result]]) -> Result:
+async def retry_while_throttled(attempt: Callable[[], Awaitable[Result]]) -> Result:
     """Run `attempt`, and keep retrying it without a time limit while it fails with QuotaExceeded."""
     while True:
         try:
@@ -146,7 +146,7 @@ _VAGUE_ERRORS = (Unavailable, DeadlineExceeded, WrongPort, TlsFailed)
 """The errors that a client gets without a node's answer, beginning with the one that says least."""
 
 
-def most_telling(*errors: RaftmqError) -> RaftmqError:
+def most_informative_error(*errors: RaftmqError) -> RaftmqError:
     """Return the error that best explains why no node served a request. Among equals, it is the latest.
 
     A node's answer says more than a failed handshake, and that says more than another node's silence.
@@ -164,7 +164,7 @@ def leader_epoch(error: RaftmqError) -> int:
     return int(text) if text.isdecimal() else 0
 
 
-def too_late(last: RaftmqError, timeout_ms: int) -> DeadlineExceeded:
+def timeout_error(last: RaftmqError, timeout_ms: int) -> DeadlineExceeded:
     """Build the timeout error for a request whose retries have used up `timeout_ms`. `last` is the last retriable
     error.
     """

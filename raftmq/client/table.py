@@ -87,16 +87,16 @@ class Table(Mapping[K, V]):
     # -- looking things up
 
     def __getitem__(self, key: K) -> V:
-        return self._read_value(self._present()[key][_VALUE])
+        return self._read_value(self._latest_records()[key][_VALUE])
 
     def __contains__(self, key: object) -> bool:
-        return key in self._present()
+        return key in self._latest_records()
 
     def __len__(self) -> int:
-        return len(self._present())
+        return len(self._latest_records())
 
     def __iter__(self) -> Iterator[K]:
-        return iter(self._present().copy())
+        return iter(self._latest_records().copy())
 
     def items(self) -> ItemsView[K, V]:
         """Return a snapshot of all keys and values."""
@@ -108,13 +108,13 @@ class Table(Mapping[K, V]):
 
     def record(self, key: K) -> ConsumedRecord:
         """Return the latest record for `key`, with its offset, headers and timestamps. Raises KeyError."""
-        return ConsumedRecord._make(self._present()[key])
+        return ConsumedRecord._make(self._latest_records()[key])
 
     # -- waiting
 
     def changes(self) -> Changes[K, V]:
         """Return an iterator over all changes from now on. See `Changes`."""
-        self._present()
+        self._latest_records()
         changes = Changes(self)
         self._watchers.add(changes)
         return changes
@@ -125,9 +125,9 @@ class Table(Mapping[K, V]):
         This waits for open transactions in the topic. If a partition is unavailable for `unavailable_timeout_ms`, its
         last error is raised, but the table keeps running.
         """
-        self._present()
-        ends = await self._reader.ends()
-        self._present()  # raises if the table has failed meanwhile
+        self._latest_records()
+        ends = await self._reader.high_watermarks()
+        self._latest_records()  # raises if the table has failed meanwhile
         await self._reader.has_returned(ends)
 
     async def close(self) -> None:
@@ -161,7 +161,7 @@ class Table(Mapping[K, V]):
 
     # -- inside
 
-    def _present(self) -> dict[K, tuple[Any, ...]]:
+    def _latest_records(self) -> dict[K, tuple[Any, ...]]:
         """Return the latest record of each key, or raise the error that stopped the table.
 
         Any thread may call this and copy the result.
@@ -173,7 +173,7 @@ class Table(Mapping[K, V]):
         return self._records
 
     def _copy(self) -> dict[K, V]:
-        return {key: self._read_value(record[_VALUE]) for key, record in self._present().copy().items()}
+        return {key: self._read_value(record[_VALUE]) for key, record in self._latest_records().copy().items()}
 
     async def _read(self) -> None:
         """Read and apply batches until the table is closed or a non-retriable error occurs."""
@@ -198,7 +198,7 @@ class Table(Mapping[K, V]):
                     return
                 _log.warning("%s: a partition does not answer, the table may be behind: %s", self.topic, failure)
                 self._reader.tell(failure)
-                self._reader.go_on()
+                self._reader.restart_failed_fetches()
 
     async def _forget_tombstones(self) -> None:
         """Drop tombstones from memory once no older value for their keys can still arrive.
@@ -280,7 +280,7 @@ class Changes(Generic[K, V]):
 
     async def __anext__(self) -> tuple[K, V | None]:
         while self._table._task is not None:
-            table = self._table._present()
+            table = self._table._latest_records()
             if self._keys:
                 key = next(iter(self._keys))
                 del self._keys[key]
@@ -301,7 +301,7 @@ class _Reader(Consumer):
         self._waits: list[tuple[Mapping[int, int], asyncio.Future[None]]] = []
         """The pending waits, each for all records before given offsets."""
 
-    async def ends(self) -> Mapping[int, int]:
+    async def high_watermarks(self) -> Mapping[int, int]:
         """Return each partition's high watermark, which covers everything acknowledged before this call."""
         topic = await self._router.metadata.topic(self.topic)
         timeout_ms = self._settings.unavailable_timeout_ms
@@ -334,7 +334,7 @@ class _Reader(Consumer):
             else:
                 self._waits.append((ends, reached))
 
-    def go_on(self) -> None:
+    def restart_failed_fetches(self) -> None:
         """Restart fetching from the partitions that failed to respond."""
         for fetcher in self._fetchers.values():
             if fetcher.error is not None:

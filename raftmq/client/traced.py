@@ -12,7 +12,7 @@ from functools import partial
 from time import time_ns
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from raftmq.client._consume.commits import Owned
+from raftmq.client._consume.commits import OwnedPartition
 from raftmq.client._consume.fetcher import FetchedBatch, PartitionFetcher
 from raftmq.client._produce.record_encoding import RECORD_BYTES, check_are_records
 from raftmq.client._produce.transaction_producer import TransactionProducer
@@ -21,7 +21,7 @@ from raftmq.client.consumer import Consumer
 from raftmq.client.group_consumer import GroupConsumer
 from raftmq.client.producer import Producer
 from raftmq.client.queue import QueueMessage, QueueWorker
-from raftmq.client.tracing import Tracing, about_record, find, joined, processing, with_headers
+from raftmq.client.tracing import Tracing, append_trace_headers, find, processing, record_attributes, with_headers
 from raftmq.client.types import BatchReceipt, Headers, NewRecord, RecordReceipt
 from raftmq.errors import MessageTooLarge
 
@@ -35,7 +35,7 @@ FIELD_BYTES = 16
 """The maximum encoding overhead of a header, in bytes."""
 
 
-def _tracing() -> Tracing:
+def _require_tracing() -> Tracing:
     tracing = find()
     assert tracing is not None, "only programs that use OpenTelemetry get these classes"
     return tracing
@@ -76,7 +76,7 @@ class _SendSpan:
         self._span.end()
 
     @contextmanager
-    def beginning(self) -> Iterator[None]:
+    def record_enqueue_errors(self) -> Iterator[None]:
         """Wrap a block that enqueues records. If it raises, the records are not sent and the span records the error."""
         try:
             yield
@@ -84,20 +84,20 @@ class _SendSpan:
             self.end(error)
             raise
 
-    def followed(self, receipt: asyncio.Future[Receipt]) -> asyncio.Future[Receipt]:
+    def track_receipt(self, receipt: asyncio.Future[Receipt]) -> asyncio.Future[Receipt]:
         """Register the future of a record's acknowledgement with this span, which ends once all such futures complete.
         Return the same future.
         """
-        receipt.add_done_callback(self._acknowledged)
+        receipt.add_done_callback(self._on_receipt)
         return receipt
 
-    def _acknowledged(self, future: asyncio.Future[Receipt]) -> None:
+    def _on_receipt(self, future: asyncio.Future[Receipt]) -> None:
         error = None if future.cancelled() else future.exception()
         if error is None and not future.cancelled():
             receipt = future.result()
             self._partitions.add(receipt.partition)
             if self._count == 1 and isinstance(receipt, RecordReceipt) and receipt.offset is not None:
-                self._span.set_attributes(about_record(self._topic, receipt.partition, receipt.offset))
+                self._span.set_attributes(record_attributes(self._topic, receipt.partition, receipt.offset))
         self.end(error)
 
 
@@ -118,12 +118,12 @@ class TracedProducer(Producer):
         put = partial(super().enqueue, value, key, partition, timestamp_ms=timestamp_ms, **schedule)
         if (send_span := self._begin()) is None:
             return await put(headers=headers)
-        with send_span.beginning():
+        with send_span.record_enqueue_errors():
             try:
-                receipt = await put(headers=joined(headers, send_span.headers))
+                receipt = await put(headers=append_trace_headers(headers, send_span.headers))
             except MessageTooLarge:
                 receipt = await put(headers=headers)  # it may fit the limits without the trace headers
-        return send_span.followed(receipt)
+        return send_span.track_receipt(receipt)
 
     def send_nowait(
         self,
@@ -137,12 +137,12 @@ class TracedProducer(Producer):
         put = partial(super().send_nowait, value, key, partition, timestamp_ms=timestamp_ms, **schedule)
         if (send_span := self._begin()) is None:
             return put(headers=headers)
-        with send_span.beginning():
+        with send_span.record_enqueue_errors():
             try:
-                receipt = put(headers=joined(headers, send_span.headers))
+                receipt = put(headers=append_trace_headers(headers, send_span.headers))
             except MessageTooLarge:
                 receipt = put(headers=headers)
-        return send_span.followed(receipt)
+        return send_span.track_receipt(receipt)
 
     async def enqueue_batch(
         self, records: Sequence[NewRecord], partition: int | None = None, *, expected_offset: int | None = None
@@ -150,27 +150,27 @@ class TracedProducer(Producer):
         put = partial(super().enqueue_batch, partition=partition, expected_offset=expected_offset)
         if (send_span := self._begin(len(records))) is None:
             return await put(records)
-        with send_span.beginning():
+        with send_span.record_enqueue_errors():
             try:
                 receipt = await put(self._with_headers(records, send_span.headers))
             except MessageTooLarge:
                 receipt = await put(records)
-        return send_span.followed(receipt)
+        return send_span.track_receipt(receipt)
 
     async def _enqueue_in(self, context: object, /, *record: Any, **schedule: Any) -> asyncio.Future[RecordReceipt]:
-        attach: Any = _tracing().context.attach
+        attach: Any = _require_tracing().context.attach
         token = attach(context)
         try:
             return await self.enqueue(*record, **schedule)
         finally:
-            _tracing().context.detach(token)
+            _require_tracing().context.detach(token)
 
-    def _present_context(self) -> object:
-        return _tracing().context.get_current()
+    def _capture_context(self) -> object:
+        return _require_tracing().context.get_current()
 
     def _begin(self, count: int = 1) -> _SendSpan | None:
         """Return the span for `count` more records, or None if there is nothing to trace."""
-        tracing = _tracing()
+        tracing = _require_tracing()
         if tracing.is_idle():
             return None
         send_span = self._send_span
@@ -202,20 +202,20 @@ class TracedConsumer(Consumer):
     async def _next_batch(self) -> tuple[PartitionFetcher, FetchedBatch]:
         began_ns = time_ns()
         fetcher, batch = await super()._next_batch()
-        if not _tracing().is_idle():
+        if not _require_tracing().is_idle():
             records = tuple(batch.records)
             batch.records = iter(records)
-            _tracing().received(records, "", began_ns)
+            _require_tracing().received(records, "", began_ns)
         return fetcher, batch
 
 
 class TracedGroupConsumer(GroupConsumer):
     """A group consumer that creates one "receive" span per fetched batch."""
 
-    def _give(self, owned: Owned, after: int) -> None:
+    def _note_returned(self, owned: OwnedPartition, after: int) -> None:
         if owned.batch is not None and len(owned.pending) == len(owned.batch.records):
-            _tracing().received(owned.batch.records, self.group, time_ns())
-        super()._give(owned, after)
+            _require_tracing().received(owned.batch.records, self.group, time_ns())
+        super()._note_returned(owned, after)
 
 
 class TracedWorker(QueueWorker):
@@ -224,10 +224,10 @@ class TracedWorker(QueueWorker):
     async def __anext__(self) -> QueueMessage:
         began_ns = time_ns()
         message = await super().__anext__()
-        _tracing().received([message], self.group, began_ns)
+        _require_tracing().received([message], self.group, began_ns)
         return message
 
-    def _around(self, handle: AsyncHandle) -> AsyncHandle:
+    def _wrap_handler(self, handle: AsyncHandle) -> AsyncHandle:
         async def call(message: QueueMessage) -> None:
             with processing(message):
                 await handle(message)

@@ -45,11 +45,11 @@ LINKS_MAX = 128
 
 def find() -> Tracing | None:
     """Return the shared `Tracing` object, or None if the application does not use OpenTelemetry."""
-    return _tracing() if "opentelemetry.trace" in sys.modules else None
+    return _shared_tracing() if "opentelemetry.trace" in sys.modules else None
 
 
 @cache
-def _tracing() -> Tracing:
+def _shared_tracing() -> Tracing:
     return Tracing()
 
 
@@ -74,7 +74,7 @@ class Tracing:
         )
         return is_unset and not self.context.get_current()
 
-    def _work(self) -> tuple[object, Headers] | None:
+    def _current_work(self) -> tuple[object, Headers] | None:
         """Return the records that the application is currently processing and the trace headers of their processing
         span, or None.
         """
@@ -87,7 +87,7 @@ class Tracing:
 
         If no message is being processed, return the headers of the current context.
         """
-        work = self._work()
+        work = self._current_work()
         return self.headers() if work is None else work[1]
 
     def headers(self, context: Context | None = None) -> Headers:
@@ -158,7 +158,7 @@ class Tracing:
                 "receive",
                 records[0].topic,
                 "CLIENT",
-                _about(records, group),
+                _span_attributes(records, group),
                 links=self.links(records),
                 start_time_ns=began_ns,
             )
@@ -172,7 +172,7 @@ class Tracing:
         work = records[0].topic, records[0].partition, records[0].offset, group
         if self.is_idle() and not any(record.headers for record in records):
             return nullcontext()
-        if (present := self._work()) is not None and present[0] == work:
+        if (present := self._current_work()) is not None and present[0] == work:
             return nullcontext()  # already traced, as with `async with message` in a `QueueWorker.run` handler
         return self._process(records, group, work)
 
@@ -183,7 +183,9 @@ class Tracing:
         context = self.extracted(records[0].headers) if len(records) == 1 else self.context.get_current()
         if around.is_valid and self.trace.get_current_span(context).get_span_context() != around:
             links.append(self.trace.Link(around))
-        span = self.start("process", records[0].topic, "CONSUMER", _about(records, group), context=context, links=links)
+        span = self.start(
+            "process", records[0].topic, "CONSUMER", _span_attributes(records, group), context=context, links=links
+        )
         context = self.trace.set_span_in_context(span, context)
         token = self.context.attach(self.context.set_value(self._working, (work, self.headers(context)), context))
         try:
@@ -196,24 +198,24 @@ class Tracing:
             span.end()
 
 
-def _about(records: Sequence[Received], group: str) -> dict[str, Any]:
+def _span_attributes(records: Sequence[Received], group: str) -> dict[str, Any]:
     first = records[0]
     attributes: dict[str, Any] = {"messaging.destination.partition.id": str(first.partition)}
     if group:
         attributes["messaging.consumer.group.name"] = group
     if len(records) == 1:
-        return attributes | about_record(first.topic, first.partition, first.offset)
+        return attributes | record_attributes(first.topic, first.partition, first.offset)
     return attributes | {"messaging.batch.message_count": len(records)}
 
 
-def about_record(topic: str, partition: int, offset: int) -> dict[str, Any]:
+def record_attributes(topic: str, partition: int, offset: int) -> dict[str, Any]:
     """Return the span attributes that identify a record: its offset, and an id of the form
     ``topic/partition@offset``.
     """
     return {"messaging.message.id": f"{topic}/{partition}@{offset}", "messaging.raftmq.message.offset": offset}
 
 
-def joined(headers: Headers, more: Headers) -> Headers:
+def append_trace_headers(headers: Headers, more: Headers) -> Headers:
     """Append the trace headers `more` to a record's `headers`, unless a name clashes or there would be too many."""
     try:
         names = {name for name, _ in headers}
@@ -229,13 +231,13 @@ def with_context(headers: Headers) -> Headers:
     headers.
     """
     tracing = find()
-    return headers if tracing is None else joined(headers, tracing.headers())
+    return headers if tracing is None else append_trace_headers(headers, tracing.headers())
 
 
 def with_headers(records: Sequence[NewRecord], more: Headers) -> Sequence[NewRecord]:
     """Return the records with `more` headers. Anything that is not a record is left for the encoder to reject."""
     return [
-        record._replace(headers=joined(record.headers, more)) if isinstance(record, NewRecord) else record
+        record._replace(headers=append_trace_headers(record.headers, more)) if isinstance(record, NewRecord) else record
         for record in records
     ]
 
@@ -262,7 +264,7 @@ def processing(work: Received | ConsumedBatch, group: str = "") -> AbstractConte
 
 
 @contextmanager
-def sending(
+def trace_send(
     destination: str, records: Sequence[NewRecord], *, message_id: str = "", is_fixed: bool = False
 ) -> Iterator[Sequence[NewRecord]]:
     """Trace a block that sends `records`, and yield them with the headers of its span.

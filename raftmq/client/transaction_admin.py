@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import Literal, get_args
 
 from raftmq.client._consume.membership import CoordinatorCalls, Partition
-from raftmq.client._net.protobuf_conversion import checked
+from raftmq.client._net.protobuf_conversion import validating_constructor
 from raftmq.client._net.router import DEFAULT_TIMEOUT_MS, ClientPart
 from raftmq.common import rpc_methods
 from raftmq.errors import InvalidArgument
@@ -62,7 +62,7 @@ class Transactions(ClientPart):
 
     async def describe(self, id: str, *, timeout_ms: int = DEFAULT_TIMEOUT_MS) -> TransactionDescription:
         """Return the state, partitions and consumer groups of an id's transaction. Raises UnknownTransaction."""
-        request = checked(transactions_pb2.DescribeTransactionRequest)(id=id)
+        request = validating_constructor(transactions_pb2.DescribeTransactionRequest)(id=id)
         calls = CoordinatorCalls(self._router, id)
         response = await calls.call(rpc_methods.DESCRIBE_TRANSACTION, request, timeout_ms=timeout_ms)
         return TransactionDescription(
@@ -78,7 +78,7 @@ class Transactions(ClientPart):
 
         The application that runs the transaction gets TransactionAborted.
         """
-        request = checked(transactions_pb2.AbortTransactionRequest)(id=id)
+        request = validating_constructor(transactions_pb2.AbortTransactionRequest)(id=id)
         calls = CoordinatorCalls(self._router, id)
         response = await calls.call(rpc_methods.ABORT_TRANSACTION, request, timeout_ms=timeout_ms)
         return response.was_open

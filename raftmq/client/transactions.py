@@ -24,7 +24,7 @@ from raftmq.client._produce.transaction_manager import TransactionManager, Trans
 from raftmq.client._produce.transaction_producer import TransactionProducer
 from raftmq.client._queue.acknowledgements import Settler
 from raftmq.client.group_consumer import GroupConsumer
-from raftmq.client.queue_message import QueueMessage, after_earlier_ones
+from raftmq.client.queue_message import QueueMessage, wait_for_earlier_acks
 from raftmq.client.types import ConsumedRecord, Headers, RecordReceipt
 from raftmq.errors import FencedProducer, InvalidArgument, Outcome, RaftmqError, TransactionAborted, with_outcome
 from raftmq.v1 import types_pb2
@@ -103,7 +103,7 @@ class Transaction:
         may have the message.
         """
         self._check_open()
-        self._take(message)
+        self._add_message(message)
 
     async def commit_offsets(
         self, group: str, offsets: Mapping[Partition, int] | ConsumedRecord, *, metadata: CommitMetadata = ""
@@ -130,7 +130,7 @@ class Transaction:
         self._check_open()
         return await self._user.producer(topic)
 
-    def _take(self, message: QueueMessage) -> None:
+    def _add_message(self, message: QueueMessage) -> None:
         """Register a queue message to be acknowledged when the transaction commits. Any thread may call this."""
         if not isinstance(message, QueueMessage):
             raise InvalidArgument(f"only a queue message can be acknowledged, not {message!r}", field="message")
@@ -153,7 +153,7 @@ class Transaction:
             raise
         self._messages = {}
         self._commits = []
-        self._affinity.here()
+        self._affinity.bind_to_running_loop()
         self._is_open = True
         return self
 
@@ -179,13 +179,13 @@ class Transaction:
         abort.
         """
         self._user.seal()
-        work = [self._user.delivered()]
+        work = [self._user.wait_for_delivery()]
         if self._consumer is not None:
             work.append(self._consumer._commit_in(self._user.transaction()))
         work += [commit(self._user.transaction()) for commit in self._commits]
         work += [self._acknowledge(settler, list(messages)) for settler, messages in self._messages.items()]
         try:
-            await _together(work)
+            await _gather_or_cancel(work)
         except RaftmqError as error:
             self._user.fail(error)
             await self._abort(error)
@@ -221,11 +221,11 @@ class Transaction:
 
     async def _acknowledge(self, settler: Settler, messages: list[QueueMessage]) -> None:
         try:
-            await after_earlier_ones(messages)
+            await wait_for_earlier_acks(messages)
             await settler.ack_in(self._user.transaction(), [message.token for message in messages])
         except BaseException as error:
             for message in messages:
-                message._failed(error)
+                message._on_settle_failed(error)
             raise
         for message in messages:
             message.settled()
@@ -237,7 +237,7 @@ class Transaction:
         self._user.raise_failure()
 
 
-async def _together(works: list[Coroutine[Any, Any, None]]) -> None:
+async def _gather_or_cancel(works: list[Coroutine[Any, Any, None]]) -> None:
     """Wait for all awaitables. The first error cancels the others and is raised."""
     if len(works) == 1:
         await works[0]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from raftmq.client._net.protobuf_conversion import checked
+from raftmq.client._net.protobuf_conversion import validating_constructor
 from raftmq.client._net.router import DEFAULT_TIMEOUT_MS, ClientPart
 from raftmq.common import rpc_methods
 from raftmq.common.protobuf_conversion import from_message
@@ -29,7 +29,7 @@ class VirtualHostAdmin(ClientPart):
 
     async def create_virtual_host(self, name: str, *, timeout_ms: int = DEFAULT_TIMEOUT_MS) -> None:
         """Create a virtual host, unless it exists. Raises InvalidArgument, or ClusterTooOld during an upgrade."""
-        request = checked(admin_pb2.CreateVirtualHostRequest)(name=name)
+        request = validating_constructor(admin_pb2.CreateVirtualHostRequest)(name=name)
         await self._write(rpc_methods.CREATE_VIRTUAL_HOST, request, timeout_ms)
 
     async def alter_virtual_host(
@@ -39,7 +39,9 @@ class VirtualHostAdmin(ClientPart):
 
         Existing queues keep their type. Raises InvalidArgument, NotFound, or ClusterTooOld during an upgrade.
         """
-        request = checked(admin_pb2.AlterVirtualHostRequest)(name=name, default_queue_type=default_queue_type)
+        request = validating_constructor(admin_pb2.AlterVirtualHostRequest)(
+            name=name, default_queue_type=default_queue_type
+        )
         await self._write(rpc_methods.ALTER_VIRTUAL_HOST, request, timeout_ms)
 
     async def delete_virtual_host(
@@ -49,7 +51,7 @@ class VirtualHostAdmin(ClientPart):
 
         With `force`, its queues, messages and exchanges are deleted too. Without it, they cause PreconditionFailed.
         """
-        request = checked(admin_pb2.DeleteVirtualHostRequest)(name=name, force=force)
+        request = validating_constructor(admin_pb2.DeleteVirtualHostRequest)(name=name, force=force)
         await self._write(rpc_methods.DELETE_VIRTUAL_HOST, request, timeout_ms)
 
     async def list_virtual_hosts(self, *, timeout_ms: int = DEFAULT_TIMEOUT_MS) -> tuple[VirtualHostDescription, ...]:

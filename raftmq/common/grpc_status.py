@@ -108,7 +108,9 @@ class WireStatus:
 
 def encode(error: RaftmqError) -> WireStatus:
     """Return the status that describes `error`. Texts that are too long are cut."""
-    message = _cut(str(error), MAX_MESSAGE_BYTES)  # includes the field, since most clients show only this text
+    message = _truncate_utf8(
+        str(error), MAX_MESSAGE_BYTES
+    )  # includes the field, since most clients show only this text
     trailers: list[Trailer] = [
         (REASON_TRAILER, error.reason),
         (OUTCOME_TRAILER, error.outcome.value),
@@ -141,8 +143,8 @@ def decode(code: str, message: str, trailers: Iterable[tuple[str, str | bytes]])
             details = value
     reason = plain.get(REASON_TRAILER)
     if reason is None:
-        return _bare(code, message)
-    info, retry, detail = _details(details)
+        return _error_without_details(code, message)
+    info, retry, detail = _parse_details(details)
     try:
         outcome = Outcome(plain.get(OUTCOME_TRAILER))
     except ValueError:
@@ -175,7 +177,7 @@ def to_message(error: RaftmqError) -> types_pb2.Error:
     message = types_pb2.Error(
         code=code_pb2.Code.Value(error.code),
         reason=error.reason,
-        message=_cut(str(error), MAX_MESSAGE_BYTES),
+        message=_truncate_utf8(str(error), MAX_MESSAGE_BYTES),
         detail=_detail(error),
         metadata=_metadata(error),
     )
@@ -201,17 +203,17 @@ def is_bare(error: RaftmqError) -> bool:
     return "grpc_code" in error.metadata
 
 
-def timed_out(message: str) -> RaftmqError:
+def timeout_error(message: str) -> RaftmqError:
     """Return the transport error for a request that was sent on a stream and got no response in time."""
-    return _bare("DEADLINE_EXCEEDED", message)
+    return _error_without_details("DEADLINE_EXCEEDED", message)
 
 
-def stream_closed() -> RaftmqError:
+def stream_closed_error() -> RaftmqError:
     """Return the transport error for a request whose stream the node closed without an error status."""
     return Unavailable("the node closed the stream", outcome=Outcome.UNKNOWN, metadata={"grpc_code": "OK"})
 
 
-def _bare(code: str, message: str) -> RaftmqError:
+def _error_without_details(code: str, message: str) -> RaftmqError:
     cls = _BY_CODE.get(code, RaftmqError)
     # gRPC has one code for "too many calls" and "message too large". Only the text shows which may succeed later.
     if cls is Overloaded and "larger than max" in message:
@@ -241,7 +243,7 @@ def _status_message(error: RaftmqError, message: str) -> status_pb2.Status:
 
 def _metadata(error: RaftmqError) -> dict[str, str]:
     return {
-        _cut(name, MAX_METADATA_NAME_BYTES): _cut(error.metadata[name], MAX_METADATA_VALUE_BYTES)
+        _truncate_utf8(name, MAX_METADATA_NAME_BYTES): _truncate_utf8(error.metadata[name], MAX_METADATA_VALUE_BYTES)
         for name in sorted(error.metadata)[:MAX_METADATA_PAIRS]
     }
 
@@ -249,13 +251,15 @@ def _metadata(error: RaftmqError) -> dict[str, str]:
 def _detail(error: RaftmqError) -> types_pb2.ErrorDetail:
     return types_pb2.ErrorDetail(
         outcome=_OUTCOME_TO_WIRE[error.outcome],
-        field=_cut(error.field, MAX_FIELD_BYTES),
+        field=_truncate_utf8(error.field, MAX_FIELD_BYTES),
         retriable=error.retriable,
         refresh_metadata=error.refresh_metadata,
     )
 
 
-def _details(data: bytes) -> tuple[error_details_pb2.ErrorInfo, error_details_pb2.RetryInfo, types_pb2.ErrorDetail]:
+def _parse_details(
+    data: bytes,
+) -> tuple[error_details_pb2.ErrorInfo, error_details_pb2.RetryInfo, types_pb2.ErrorDetail]:
     """Parse the ErrorInfo, RetryInfo and ErrorDetail of a gRPC status. Each is empty if it is absent or unreadable."""
     info = error_details_pb2.ErrorInfo()
     retry = error_details_pb2.RetryInfo()
@@ -276,6 +280,6 @@ def _printable(text: str) -> str:
     return "".join(c if " " <= c <= "~" else "?" for c in text[:MAX_FIELD_BYTES])
 
 
-def _cut(text: str, limit: int) -> str:
+def _truncate_utf8(text: str, limit: int) -> str:
     """Truncate `text` to at most `limit` bytes of UTF-8, at a character boundary."""
     return text.encode("utf-8", "replace")[:limit].decode("utf-8", "ignore")

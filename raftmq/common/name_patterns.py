@@ -42,21 +42,21 @@ class TopicPattern(RegexParser[Build]):
         """States that are entered only where the name begins (^) or ends ($)."""
         self._after = lru_cache(CACHE_MAX)(self._read)
         self._copies = 0
-        self._end = self._state()
+        self._end = self._add_state()
         self._start = self.parse()(self._end)
 
     def matches(self, name: str) -> bool:
         """Return whether the pattern matches the whole topic name."""
-        states = self._entered({self._start}, begins=True, ends=not name)
+        states = self._epsilon_closure({self._start}, begins=True, ends=not name)
         for position, char in enumerate(name, 1):
             states = self._after(states, char, position == len(name))
         return self._end in states
 
     def _read(self, states: frozenset[int], char: str, ends: bool) -> frozenset[int]:
         following = {after for chars, after in map(self._reads.__getitem__, states) if char in chars}
-        return self._entered(following, begins=False, ends=ends)
+        return self._epsilon_closure(following, begins=False, ends=ends)
 
-    def _entered(self, states: Iterable[int], *, begins: bool, ends: bool) -> frozenset[int]:
+    def _epsilon_closure(self, states: Iterable[int], *, begins: bool, ends: bool) -> frozenset[int]:
         allowed = {"^": begins, "$": ends}
         entered: set[int] = set()
         waiting = list(states)
@@ -69,17 +69,17 @@ class TopicPattern(RegexParser[Build]):
 
     # -- building ----------------------------------------------------------------------------------------------------
 
-    def _state(self, chars: frozenset[str] = frozenset(), after: int = 0, skips: tuple[int, ...] = ()) -> int:
+    def _add_state(self, chars: frozenset[str] = frozenset(), after: int = 0, skips: tuple[int, ...] = ()) -> int:
         if len(self._reads) >= STATES_MAX:
             raise ValueError("the pattern is too long, or has too many repetitions")
         self._reads.append((chars, after))
         self._skips.append(skips)
         return len(self._reads) - 1
 
-    def _either(self, options: list[Build]) -> Build:
-        return lambda after: self._state(skips=tuple(option(after) for option in options))
+    def _alternation(self, options: list[Build]) -> Build:
+        return lambda after: self._add_state(skips=tuple(option(after) for option in options))
 
-    def _in_order(self, parts: list[Build]) -> Build:
+    def _concatenation(self, parts: list[Build]) -> Build:
         def build(after: int) -> int:
             for part in reversed(parts):
                 after = part(after)
@@ -87,12 +87,12 @@ class TopicPattern(RegexParser[Build]):
 
         return build
 
-    def _one_of(self, chars: frozenset[str]) -> Build:
-        return lambda after: self._state(chars, after)
+    def _char_set(self, chars: frozenset[str]) -> Build:
+        return lambda after: self._add_state(chars, after)
 
     def _anchor(self, char: str) -> Build:
         def build(after: int) -> int:
-            state = self._state(skips=(after,))
+            state = self._add_state(skips=(after,))
             self._anchors[state] = char
             return state
 
@@ -101,13 +101,13 @@ class TopicPattern(RegexParser[Build]):
     def _repetition(self, part: Build, low: int, high: int | None) -> Build:
         def build(after: int) -> int:
             if high is None:
-                loop = self._state()
+                loop = self._add_state()
                 self._skips[loop] = (after, part(loop))
                 after = loop
             else:
                 end = after
                 for _ in range(high - low):
-                    after = self._state(skips=(end, part(after)))
+                    after = self._add_state(skips=(end, part(after)))
             for _ in range(low):
                 self._copies += 1
                 if self._copies > STATES_MAX:  # the repeated part may be empty, and then adds no states

@@ -34,22 +34,22 @@ class RegexParser(ABC, Generic[T]):
 
     def parse(self) -> T:
         """Parse the whole text. An unsupported expression raises ValueError, whose text is meant for users."""
-        expression = self._alternatives()
+        expression = self._parse_alternatives()
         if self._at < len(self._text):
             raise ValueError("the pattern has an unmatched ')'")
         return expression
 
     @abstractmethod
-    def _one_of(self, chars: frozenset[str]) -> T: ...
+    def _char_set(self, chars: frozenset[str]) -> T: ...
 
     @abstractmethod
     def _anchor(self, char: str) -> T: ...
 
     @abstractmethod
-    def _in_order(self, parts: list[T]) -> T: ...
+    def _concatenation(self, parts: list[T]) -> T: ...
 
     @abstractmethod
-    def _either(self, options: list[T]) -> T: ...
+    def _alternation(self, options: list[T]) -> T: ...
 
     @abstractmethod
     def _repetition(self, part: T, low: int, high: int | None) -> T: ...
@@ -57,29 +57,29 @@ class RegexParser(ABC, Generic[T]):
     def _peek(self) -> str:
         return self._text[self._at : self._at + 1]
 
-    def _take(self) -> str:
+    def _next_char(self) -> str:
         if self._at >= len(self._text):
             raise ValueError("the pattern ends unexpectedly: check for a missing ')' or ']', or a trailing backslash")
         self._at += 1
         return self._text[self._at - 1]
 
-    def _alternatives(self) -> T:
-        options = [self._sequence()]
+    def _parse_alternatives(self) -> T:
+        options = [self._parse_sequence()]
         while self._peek() == "|":
             self._at += 1
-            options.append(self._sequence())
-        return options[0] if len(options) == 1 else self._either(options)
+            options.append(self._parse_sequence())
+        return options[0] if len(options) == 1 else self._alternation(options)
 
-    def _sequence(self) -> T:
+    def _parse_sequence(self) -> T:
         parts: list[T] = []
         while self._peek() not in ("", "|", ")"):
-            parts.append(self._repeated(self._single()))
-        return self._in_order(parts)
+            parts.append(self._parse_quantifiers(self._parse_atom()))
+        return self._concatenation(parts)
 
-    def _single(self) -> T:
-        char = self._take()
+    def _parse_atom(self) -> T:
+        char = self._next_char()
         if char == "(":
-            return self._extension() if self._peek() == "?" else self._group()
+            return self._parse_extension() if self._peek() == "?" else self._parse_group()
         if char in "^$":
             return self._anchor(char)
         if char in "*+?{":
@@ -87,37 +87,37 @@ class RegexParser(ABC, Generic[T]):
         if char == ".":
             chars = self._every
         elif char == "[":
-            chars = self._class()
+            chars = self._parse_char_class()
         else:
-            chars = self._equivalents(self._chars(char))
-        return self._one_of(chars)
+            chars = self._equivalent_chars(self._parse_char(char))
+        return self._char_set(chars)
 
-    def _extension(self) -> T:
+    def _parse_extension(self) -> T:
         """Parse a regular expression group that begins with "(?"."""
         if not self._text.startswith("?:", self._at):
             raise ValueError("groups that begin with '(?' are not supported, except for '(?:'")
         self._at += 2
-        return self._group()
+        return self._parse_group()
 
-    def _group(self) -> T:
+    def _parse_group(self) -> T:
         self._depth += 1
         if self._depth > DEPTH_MAX:
             raise ValueError(f"the pattern nests groups more than {DEPTH_MAX} levels deep")
-        inner = self._alternatives()
+        inner = self._parse_alternatives()
         self._depth -= 1
-        if self._take() != ")":
+        if self._next_char() != ")":
             raise ValueError("the pattern is missing a ')'")
         return inner
 
-    def _equivalents(self, chars: frozenset[str]) -> frozenset[str]:
+    def _equivalent_chars(self, chars: frozenset[str]) -> frozenset[str]:
         """Return the characters that the pattern characters `chars` match. By default, each matches only itself."""
         return chars
 
-    def _chars(self, char: str) -> frozenset[str]:
+    def _parse_char(self, char: str) -> frozenset[str]:
         """Parse one character or escape, inside or outside of brackets, and return the characters that it matches."""
         if char != "\\":
             return frozenset(char)
-        escaped = self._take()
+        escaped = self._next_char()
         if escaped.lower() in _CLASSES:
             characters = _CLASSES[escaped.lower()]
             return characters if escaped.islower() else self._every - characters
@@ -125,17 +125,17 @@ class RegexParser(ABC, Generic[T]):
             raise ValueError(f"the escape sequence '\\{escaped}' is not supported")
         return frozenset(escaped)
 
-    def _class(self) -> frozenset[str]:
+    def _parse_char_class(self) -> frozenset[str]:
         is_negated = self._peek() == "^"
         self._at += is_negated
         characters: set[str] = set()
         is_first = True
         while is_first or self._peek() != "]":
             is_first = False
-            low = self._chars(self._take())
+            low = self._parse_char(self._next_char())
             if self._peek() == "-" and self._text[self._at + 1 : self._at + 2] not in ("", "]"):
                 self._at += 1
-                high = self._chars(self._take())
+                high = self._parse_char(self._next_char())
                 if len(low) != 1 or len(high) != 1 or min(low) > min(high):
                     raise ValueError(
                         "a character range must be two single characters in ascending order, such as [a-z]"
@@ -144,19 +144,19 @@ class RegexParser(ABC, Generic[T]):
             else:
                 characters |= low
         self._at += 1
-        listed = self._equivalents(frozenset(characters))
+        listed = self._equivalent_chars(frozenset(characters))
         return self._every - listed if is_negated else listed
 
-    def _repeated(self, part: T) -> T:
+    def _parse_quantifiers(self, part: T) -> T:
         while (char := self._peek()) and char in "*+?{":
             self._at += 1
-            low, high = {"*": (0, None), "+": (1, None), "?": (0, 1)}.get(char) or self._bounds()
+            low, high = {"*": (0, None), "+": (1, None), "?": (0, 1)}.get(char) or self._parse_repeat_bounds()
             if self._peek() == "?":  # a lazy quantifier matches the same names
                 self._at += 1
             part = self._repetition(part, low, high)
         return part
 
-    def _bounds(self) -> tuple[int, int | None]:
+    def _parse_repeat_bounds(self) -> tuple[int, int | None]:
         text, closed, _ = self._text[self._at :].partition("}")
         first, comma, last = text.partition(",")
         if not closed or not first.isdecimal() or (last and not last.isdecimal()):

@@ -120,7 +120,7 @@ class Need:
             return lambda request: ((path, name),) if (name := value(request)) else ()
         name_in = attrgetter(behind.removeprefix(".")) if behind else str
 
-        def listed(request: Any) -> Iterator[tuple[str, str]]:
+        def listed_names(request: Any) -> Iterator[tuple[str, str]]:
             rows = value(request)
             if len(rows) > NAMES_MAX:
                 raise InvalidArgument(f"at most {NAMES_MAX} entries are allowed, but got {len(rows)}", field=before)
@@ -128,7 +128,7 @@ class Need:
                 if name := name_in(row):
                     yield f"{before}[{position}]{behind}", name
 
-        return listed
+        return listed_names
 
 
 @dataclass(frozen=True, eq=False, repr=False)
@@ -150,7 +150,7 @@ class Rpc(Generic[_Request, _Response]):
     """The minimum permission that each message of a stream needs."""
     filters: Mapping[str, Mapping[str, Resource]] = field(default_factory=dict)
     """The response's lists that omit what the caller may not describe, with the resources that each element names.
-    Code that counts or paginates rows must first filter them with ``Authorizer.sees``.
+    Code that counts or paginates rows must first filter them with ``Authorizer.visibility_filter``.
     """
     long_poll: bool = False
     """Whether a call may wait, and so must end if the caller's permission is revoked meanwhile."""

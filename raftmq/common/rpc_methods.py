@@ -38,7 +38,7 @@ def _topic(operation: Operation, field: str = "topic") -> Need:
     return Need(operation, TOPIC, field, UnknownTopic)
 
 
-def _removal(unless: Exemption, field: str = "topic") -> Need:
+def _removal_need(unless: Exemption, field: str = "topic") -> Need:
     """Require DELETE permission on the request's topic, `unless` the request removes no records."""
     return Need(DELETE, TOPIC, field, UnknownTopic, unless, "this request would remove records")
 
@@ -47,7 +47,7 @@ def _exchange(operation: Operation, field: str = "exchange") -> Need:
     return Need(operation, EXCHANGE, field, UnknownExchange)
 
 
-def _binding(*needs: Need) -> list[Need]:
+def _waive_for_binding_rules(*needs: Need) -> list[Need]:
     """Waive `needs` for a caller that has BINDING ACL rules for both the source and the destination of the binding."""
     return [replace(need, unless=Exemption.MAY_BIND) for need in needs]
 
@@ -60,7 +60,7 @@ _ADMINISTER = (Need(WRITE, CLUSTER),)
 _WORK = (Need(READ, GROUP, "group", UnknownQueueGroup), _topic(READ))
 _ALTER_QUEUE = (Need(ALTER, GROUP, "group", UnknownQueueGroup), _topic(DESCRIBE))
 """Queue groups of different topics may share a name, so changing one also needs access to its topic."""
-_SKIP = _removal(Exemption.PASSES_NOTHING_OVER)
+_SKIP = _removal_need(Exemption.PASSES_NOTHING_OVER)
 _COPY_QUEUE = (_topic(WRITE), _topic(ALTER), Need(ALTER, GROUP, "group", UnknownQueueGroup), _SKIP)
 _MIRROR_BYTES = (1024 + 64) * 1024
 """An AMQP message may have a body of ``limits.max_message_bytes``. This leaves room for its headers and for the
@@ -99,7 +99,7 @@ CREATE_TOPIC = Method(admin_pb2.CreateTopicRequest, admin_pb2.CreateTopicRespons
 # Each topic is authorized as a CreateTopic.
 CREATE_TOPICS = Method(admin_pb2.CreateTopicsRequest, admin_pb2.CreateTopicsResponse, _SIGNED_IN, free=True)
 ALTER_TOPIC = Method(admin_pb2.AlterTopicRequest, admin_pb2.AlterTopicResponse,
-    [_topic(ALTER, "name"), _removal(Exemption.ALTERS_NO_RETENTION, "name")], catches_up=True, free=True)
+    [_topic(ALTER, "name"), _removal_need(Exemption.ALTERS_NO_RETENTION, "name")], catches_up=True, free=True)
 DELETE_TOPIC = Method(admin_pb2.DeleteTopicRequest, admin_pb2.DeleteTopicResponse,
     [_topic(DELETE, "name")], catches_up=True, free=True)
 LIST_TOPICS = Method(admin_pb2.ListTopicsRequest, admin_pb2.ListTopicsResponse,
@@ -163,8 +163,8 @@ DECLARE_EXCHANGE = Method(exchanges_pb2.DeclareExchangeRequest, exchanges_pb2.De
 DELETE_EXCHANGE = Method(exchanges_pb2.DeleteExchangeRequest, exchanges_pb2.DeleteExchangeResponse,
     [_exchange(DELETE, "name"), Need(ALTER, EXCHANGE, EVERY_NAME, unless=Exemption.MAY_UNBIND_SOURCES)])
 BIND = Method(exchanges_pb2.BindRequest, exchanges_pb2.BindResponse,
-    _binding(_exchange(ALTER), _topic(WRITE, "binding.topic"), _exchange(WRITE, "binding.exchange")))
-UNBIND = Method(exchanges_pb2.UnbindRequest, exchanges_pb2.UnbindResponse, _binding(_exchange(ALTER)))
+    _waive_for_binding_rules(_exchange(ALTER), _topic(WRITE, "binding.topic"), _exchange(WRITE, "binding.exchange")))
+UNBIND = Method(exchanges_pb2.UnbindRequest, exchanges_pb2.UnbindResponse, _waive_for_binding_rules(_exchange(ALTER)))
 LIST_EXCHANGES = Method(exchanges_pb2.ListExchangesRequest, exchanges_pb2.ListExchangesResponse,
     _SIGNED_IN, reads=True, filters={"exchanges": {"name": EXCHANGE}})
 TRACE_ROUTE = Method(exchanges_pb2.TraceRouteRequest, exchanges_pb2.TraceRouteResponse,
@@ -188,7 +188,7 @@ PARK = Method(queue_pb2.ParkRequest, queue_pb2.ParkResponse, _WORK)
 EXTEND = Method(queue_pb2.ExtendRequest, queue_pb2.ExtendResponse, _WORK)
 SET_GROUP = Method(queue_pb2.SetGroupRequest, queue_pb2.SetGroupResponse,
     [Need(ALTER, GROUP, "group"), _topic(READ), _topic(WRITE, "settings.dead_letter_topic"),
-    Need(WRITE, EXCHANGE, "settings.dead_letter_exchange"), _removal(Exemption.SETS_NO_REMOVAL)])
+    Need(WRITE, EXCHANGE, "settings.dead_letter_exchange"), _removal_need(Exemption.SETS_NO_REMOVAL)])
 DELETE_GROUP = Method(queue_pb2.DeleteGroupRequest, queue_pb2.DeleteGroupResponse,
     [Need(DELETE, GROUP, "group", UnknownQueueGroup), _topic(DESCRIBE)])
 LIST_GROUPS = Method(queue_pb2.ListGroupsRequest, queue_pb2.ListGroupsResponse,
@@ -234,10 +234,10 @@ DESCRIBE_CONSUMER_GROUP = Method(groups_pb2.DescribeConsumerGroupRequest, groups
     "members[].revoking": {"topic": TOPIC}})
 RESET_OFFSETS = Method(groups_pb2.ResetOffsetsRequest, groups_pb2.ResetOffsetsResponse,
     [Need(ALTER, GROUP, "group"), _topic(DESCRIBE, "topic.topic"),
-    _removal(Exemption.RESETS_NOTHING_KEPT, "topic.topic")])
+    _removal_need(Exemption.RESETS_NOTHING_KEPT, "topic.topic")])
 DELETE_OFFSETS = Method(groups_pb2.DeleteOffsetsRequest, groups_pb2.DeleteOffsetsResponse,
     [Need(ALTER, GROUP, "group", UnknownGroup), _topic(DESCRIBE, "topic.topic"),
-    _removal(Exemption.RESETS_NOTHING_KEPT, "topic.topic")])
+    _removal_need(Exemption.RESETS_NOTHING_KEPT, "topic.topic")])
 DELETE_CONSUMER_GROUP = Method(groups_pb2.DeleteConsumerGroupRequest, groups_pb2.DeleteConsumerGroupResponse,
     [Need(DELETE, GROUP, "group", UnknownGroup)])
 

@@ -99,25 +99,25 @@ class _Compiler(TopicPattern):
 
     # -- parsing -----------------------------------------------------------------------------------------------------
 
-    def _equivalents(self, chars: frozenset[str]) -> frozenset[str]:
+    def _equivalent_chars(self, chars: frozenset[str]) -> frozenset[str]:
         self._spend(len(chars))
         return chars | {char.swapcase() for char in chars if char.isascii()} if self._ignore_case else chars
 
-    def _extension(self) -> Build:
+    def _parse_extension(self) -> Build:
         if (match := _LOOKAROUND.match(self._text, self._at)) is None:
             if not self._text.startswith("?:", self._at):
                 raise ValueError("a group that begins with '(?' must be '(?:', a lookahead or a lookbehind")
-            return super()._extension()
+            return super()._parse_extension()
         if self._is_in_lookaround:
             raise ValueError("a lookahead or lookbehind must not contain another one")
         self._at = match.end()
         self._is_in_lookaround = True
-        inner = self._group()
+        inner = self._parse_group()
         self._is_in_lookaround = False
 
         def build(after: int) -> int:
-            state = self._state(skips=(after,))
-            end = self._state()
+            state = self._add_state(skips=(after,))
+            end = self._add_state()
             self._lookarounds[state] = _Lookaround(inner(end), end, bool(match[1]), match[2] == "!")
             return state
 
@@ -135,8 +135,8 @@ class _Compiler(TopicPattern):
                 yield None, True
                 continue
             row = array("H")
-            for block in self._blocks(threads, behind):
-                after = self._following(threads, behind, next(iter(block)))
+            for block in self._byte_classes(threads, behind):
+                after = self._next_position(threads, behind, next(iter(block)))
                 if (target := numbers.setdefault(after, len(positions))) == len(positions):
                     positions.append(after)
                 if not row:  # the largest block comes first
@@ -150,11 +150,11 @@ class _Compiler(TopicPattern):
 
     def _closure(self, position: _Position, *, ends: bool) -> tuple[set[_Thread], _States]:
         """Compute the automaton's epsilon closure at `position`, evaluating lookarounds that need no further input."""
-        behind = self._reached(position.behind | self._behind_starts, position, ends)
+        behind = self._reachable_states(position.behind | self._behind_starts, position, ends)
         allowed = {"^": position.begins, "$": ends}
         waiting: list[_Thread] = [(self._start, frozenset())]  # a match may begin anywhere
         for state, earlier in position.threads:
-            if (left := self._undecided(earlier, position, ends)) is not None:
+            if (left := self._undecided_lookaheads(earlier, position, ends)) is not None:
                 waiting.append((state, left))
         visited: set[_Thread] = set()
         while waiting:
@@ -167,18 +167,18 @@ class _Compiler(TopicPattern):
                 if look.is_behind and (look.end in behind) == look.is_negated:
                     continue
                 added = () if look.is_behind else [(state, frozenset([look.start]))]
-                if (left := self._undecided(added, position, ends)) is None:
+                if (left := self._undecided_lookaheads(added, position, ends)) is None:
                     continue
                 conditions |= left
             waiting += [(after, conditions) for after in self._skips[state]]
         return {thread for thread in visited if self._reads[thread[0]][0]}, behind
 
-    def _reached(self, states: _States, position: _Position, ends: bool) -> _States:
-        reached = self._entered(states, begins=position.begins, ends=ends)
+    def _reachable_states(self, states: _States, position: _Position, ends: bool) -> _States:
+        reached = self._epsilon_closure(states, begins=position.begins, ends=ends)
         self._spend(2 * len(reached) + len(states))
         return reached
 
-    def _undecided(
+    def _undecided_lookaheads(
         self, conditions: Iterable[tuple[int, _States]], position: _Position, ends: bool
     ) -> _Conditions | None:
         """Evaluate the pending lookahead assertions, and return those that need more input, or None if one has
@@ -187,7 +187,7 @@ class _Compiler(TopicPattern):
         left = set()
         for state, states in conditions:
             look = self._lookarounds[state]
-            reached = self._reached(states, position, ends)
+            reached = self._reachable_states(states, position, ends)
             reading = frozenset(reached_state for reached_state in reached if self._reads[reached_state][0])
             if look.end not in reached and reading and not ends:
                 left.add((state, reading))
@@ -195,7 +195,7 @@ class _Compiler(TopicPattern):
                 return None
         return frozenset(left)
 
-    def _blocks(self, threads: set[_Thread], behind: _States) -> list[frozenset[str]]:
+    def _byte_classes(self, threads: set[_Thread], behind: _States) -> list[frozenset[str]]:
         """Group the 256 byte values into classes that cause the same automaton transition, largest class first."""
         states = set(behind)
         for state, conditions in threads:
@@ -211,7 +211,7 @@ class _Compiler(TopicPattern):
             ]
         return sorted(blocks, key=len, reverse=True)
 
-    def _following(self, threads: set[_Thread], behind: _States, char: str) -> _Position:
+    def _next_position(self, threads: set[_Thread], behind: _States, char: str) -> _Position:
         def read(states: _States) -> _States:
             self._spend(2 + len(states))
             return frozenset(after for chars, after in map(self._reads.__getitem__, states) if char in chars)

@@ -4,10 +4,10 @@ A dataclass of settings has one field per setting, declared by `setting` (see ``
 dataclass offers:
 
     parse(["retention=7d"])    reads what users type: {"retention_ms": 604800000}
-    given(request)             reads the settings that an API request contains; `write` puts settings into a request
+    explicit_values(request)   reads the settings that an API request contains; `write` puts settings into a request
     check(settings)            raises InvalidArgument with the setting, its value and its limits
     from_log, to_log           read and write events of the controller's log, whose field numbers never change
-    since(settings)            returns the cluster version that the settings need
+    min_cluster_version(...)   returns the cluster version that the settings need
     table()                    returns the table in the docs
 
 The module does no I/O: the client, the server and the command line share it.
@@ -50,7 +50,7 @@ class Kind(Enum):
     TEXT = "a text"
 
     @property
-    def in_code(self) -> str:
+    def python_description(self) -> str:
         """Describes valid values for errors in the Python API, omitting the unit suffixes that only the CLI accepts."""
         return self.value.partition(",")[0]
 
@@ -142,7 +142,7 @@ class Setting:
                 hint = f": write {self.parse(value)!r}"
             except ValueError:
                 hint = ""
-            raise ValueError(f"{self.name} must be {self.kind.in_code}, not {value!r}{hint}")
+            raise ValueError(f"{self.name} must be {self.kind.python_description}, not {value!r}{hint}")
 
     def check(self, value: Value, prefix: str = "", *, low: int | None = None) -> None:
         """Raise InvalidArgument if `value` is out of range.
@@ -189,9 +189,9 @@ class Schema(Generic[SettingsT]):
         option = self._settings.get(word) or self._settings.get(f"{word}_ms")
         if option is not None:
             return option
-        raise ValueError(self._no_setting(name))
+        raise ValueError(self._unknown_setting_message(name))
 
-    def _no_setting(self, name: str) -> str:
+    def _unknown_setting_message(self, name: str) -> str:
         similar = get_close_matches(name.strip().lower().replace("-", "_"), self._settings, n=1)
         hint = f"did you mean {similar[0]}?" if similar else f"settings are {', '.join(self._settings)}"
         return f"there is no setting '{name}': {hint}"
@@ -209,7 +209,7 @@ class Schema(Generic[SettingsT]):
             values[option.name] = option.parse(text)
         return values
 
-    def words(self, values: Mapping[str, Value]) -> list[str]:
+    def format_assignments(self, values: Mapping[str, Value]) -> list[str]:
         """Format a mapping of setting names to values as ``NAME=VALUE`` strings."""
         return [f"{name}={self[name].text(value)}" for name, value in values.items()]
 
@@ -221,7 +221,7 @@ class Schema(Generic[SettingsT]):
         for option in self:
             option.check(getattr(settings, option.name), prefix)
 
-    def since(self, settings: SettingsT) -> int:
+    def min_cluster_version(self, settings: SettingsT) -> int:
         """Return the lowest cluster version (data format version) that supports all non-default values in
         `settings`.
         """
@@ -238,7 +238,7 @@ class Schema(Generic[SettingsT]):
 
     # -- messages of the API -----------------------------------------------------------------------------------------
 
-    def given(self, message: Any, prefix: str = "", *, strict: bool = True) -> dict[str, Value]:
+    def explicit_values(self, message: Any, prefix: str = "", *, strict: bool = True) -> dict[str, Value]:
         """Return the settings that are set in the protobuf `message`, by name. Raises InvalidArgument for a negative
         duration, and for an unknown enum value unless `strict` is False, which omits that setting.
         """
@@ -256,7 +256,7 @@ class Schema(Generic[SettingsT]):
                         f"{option.name} is {value}, but cannot be negative", field=prefix + option.path
                     )
             elif option.choices:
-                words = _words(descriptor.enum_type, option)
+                words = _enum_values(descriptor.enum_type, option)
                 if value not in words:
                     if not strict:
                         continue
@@ -276,7 +276,7 @@ class Schema(Generic[SettingsT]):
         """
         for name, value in values.items():
             if name not in self._settings:
-                raise InvalidArgument(self._no_setting(name), field=prefix + name)
+                raise InvalidArgument(self._unknown_setting_message(name), field=prefix + name)
             option = self._settings[name]
             owner, leaf = _owner(message, option.path)
             try:
@@ -286,7 +286,7 @@ class Schema(Generic[SettingsT]):
                     duration.FromMilliseconds(value)
                     duration.SetInParent()
                 elif option.choices:
-                    words = _words(owner.DESCRIPTOR.fields_by_name[leaf].enum_type, option)
+                    words = _enum_values(owner.DESCRIPTOR.fields_by_name[leaf].enum_type, option)
                     if value not in words.values():
                         raise ValueError(f"{name} must be one of {option.limits}, not {value!r}")
                     setattr(owner, leaf, max(number for number, word in words.items() if word == value))
@@ -296,7 +296,7 @@ class Schema(Generic[SettingsT]):
                 raise InvalidArgument(str(error), field=prefix + name) from None
             except TypeError as error:
                 raise InvalidArgument(
-                    f"{name} must be {option.kind.in_code}, not {value!r}", field=prefix + name
+                    f"{name} must be {option.kind.python_description}, not {value!r}", field=prefix + name
                 ) from error
 
     def complete(self, settings: SettingsT) -> dict[str, Value]:
@@ -364,7 +364,7 @@ def _owner(message: Any, path: str) -> tuple[Any, str]:
 
 
 @cache
-def _words(enum: Any, setting: Setting) -> dict[int, Value]:
+def _enum_values(enum: Any, setting: Setting) -> dict[int, Value]:
     """Map the numbers of a protobuf enum to a setting's values, by matching the end of each enum name against the
     setting's `choices`. The number 0 maps to the setting's default.
     """

@@ -42,7 +42,7 @@ class VirtualHost:
         """The beginning of every broker name in this virtual host. It is empty for ``/``."""
 
     @staticmethod
-    def containing(broker_name: str) -> VirtualHost:
+    def from_broker_name(broker_name: str) -> VirtualHost:
         """Return the virtual host that a topic or an exchange belongs to, judging by the prefix of its name.
 
         The result's `name` is the escaped name of the virtual host.

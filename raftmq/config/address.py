@@ -19,7 +19,7 @@ class Address:
     def parse(cls, text: str) -> Self:
         """Parse ``host:port`` or ``[ipv6]:port``. Raises ValueError, whose text is meant for users."""
         if "://" in text:
-            raise ValueError(_of_url(text))
+            raise ValueError(_url_as_address_message(text))
         host, separator, port = text.strip().rpartition(":")
         if host.startswith("[") and host.endswith("]"):
             host = host[1:-1]
@@ -35,7 +35,7 @@ class Address:
         return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
 
 
-def _of_url(text: str) -> str:
+def _url_as_address_message(text: str) -> str:
     """Return the error text for a URL that was given as an address. It names the address to write instead."""
     scheme, _, rest = text.strip().partition("://")
     address = rest.split("/")[0].rpartition("@")[2]

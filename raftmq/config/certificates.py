@@ -35,7 +35,7 @@ class CertificateDirectory:
     tls: Tls
 
     @classmethod
-    def of(cls, config_file: Path) -> CertificateDirectory:
+    def from_config_file(cls, config_file: Path) -> CertificateDirectory:
         """Read the configuration file. The cluster need not use TLS yet. Raises ConfigError."""
         config = load(config_file)
         where = {"base": config_file.resolve().parent}
@@ -56,11 +56,11 @@ class CertificateDirectory:
         """Load the cluster's certificate authority. Raises CertificateError."""
         return Authority.load(self.tls.ca, self.key)
 
-    def indexed(self) -> list[Path]:
+    def external_client_files(self) -> list[Path]:
         """Return the clients' files that were written outside the directory. They may have been moved since."""
         return [Path(os.fsdecode(line)) for line in self.index.read_bytes().splitlines()] if self.index.exists() else []
 
-    def issued(self, authority: Authority) -> list[Issued]:
+    def issued_certificates(self, authority: Authority) -> list[IssuedCertificate]:
         """Find the certificates that `authority` or one of its still trusted predecessors has signed.
 
         A client that was locked out by dropping its CA is not among them. Raises CertificateError.
@@ -68,10 +68,12 @@ class CertificateDirectory:
         trusted = read(self.tls.ca)
         certificates = []
         of_nodes = [self.tls.files(node.id).certificate for node in self.config.nodes]
-        for file in dict.fromkeys([*of_nodes, *sorted(self.tls.ca.parent.glob("*.pem")), *self.indexed()]):
+        for file in dict.fromkeys(
+            [*of_nodes, *sorted(self.tls.ca.parent.glob("*.pem")), *self.external_client_files()]
+        ):
             certificate = _certificate_in(file)
             if certificate and certificate.issuer == authority.name and is_signed_by(read(file), trusted):
-                certificates.append(Issued(file, certificate))
+                certificates.append(IssuedCertificate(file, certificate))
         return certificates
 
     def issue_missing(self, authority: Authority, days: int) -> list[Path]:
@@ -88,7 +90,7 @@ class CertificateDirectory:
 
     def renew(self, authority: Authority, days: int) -> list[Path]:
         """Replace all certificates of `issued`, add the missing ones, and return the files that were written."""
-        issued = self.issued(authority)
+        issued = self.issued_certificates(authority)
         written = []
         for node in self.config.nodes:
             present = _certificate_in(self.tls.files(node.id).certificate)
@@ -126,11 +128,11 @@ class CertificateDirectory:
         pems = authority.issue(name, (), Use.CLIENT, days)
         write(file, pems.key + pems.certificate + read(self.tls.ca), secret=True)
         is_found = file.suffix == ".pem" and file.parent.samefile(self.tls.ca.parent)
-        if not is_found and file not in (indexed := self.indexed()):
+        if not is_found and file not in (indexed := self.external_client_files()):
             write(self.index, b"".join(os.fsencode(path) + b"\n" for path in (*indexed, file)))
         return file
 
-    def trust(self, authorities: bytes, issued: Iterable[Issued]) -> list[Path]:
+    def replace_trusted_cas(self, authorities: bytes, issued: Iterable[IssuedCertificate]) -> list[Path]:
         """Replace the trusted CAs, also in the files of the clients among `issued`, and return the files written."""
         write(self.tls.ca, authorities)
         bundles = [file for file, certificate in issued if _is_bundle(file, certificate)]
@@ -140,7 +142,7 @@ class CertificateDirectory:
         return [self.tls.ca, *bundles]
 
 
-class Issued(NamedTuple):
+class IssuedCertificate(NamedTuple):
     file: Path
     certificate: Certificate
 
@@ -182,7 +184,7 @@ def make(folder: CertificateDirectory, days: int = CERTIFICATE_DAYS) -> list[Pat
     return written + folder.issue_missing(folder.authority(), days)
 
 
-def closed(config: ClusterConfig, directory: Path) -> ClusterConfig:
+def secured_config(config: ClusterConfig, directory: Path) -> ClusterConfig:
     """Return a copy of `config` with TLS and ACLs enabled, and with ``admin`` as the administrator.
 
     The certificates are created below `directory`. Raises CertificateError or OSError.
@@ -213,7 +215,7 @@ def write(file: Path, text: bytes, *, secret: bool = False) -> None:
         else:
             mode = 0o644
         if before is not None and (before.st_uid, before.st_gid) != _owner(opened.fileno()):
-            _give(opened.fileno(), file, before)
+            _restore_owner(opened.fileno(), file, before)
         os.fchmod(opened.fileno(), mode & 0o770 if secret else mode)
         opened.flush()
         os.fsync(opened.fileno())
@@ -225,7 +227,7 @@ def _owner(descriptor: int) -> tuple[int, int]:
     return status.st_uid, status.st_gid
 
 
-def _give(descriptor: int, file: Path, before: os.stat_result) -> None:
+def _restore_owner(descriptor: int, file: Path, before: os.stat_result) -> None:
     try:
         os.fchown(descriptor, before.st_uid, before.st_gid)
     except PermissionError:

@@ -30,7 +30,7 @@ class Model(BaseModel):
     @classmethod
     def _unquote(cls, value: object, info: ValidationInfo) -> object:
         """Accept numbers and booleans in quotes, as templates write them, where the field takes no text."""
-        return _unquoted(value, cls.model_fields[info.field_name or ""].annotation)
+        return _unquote_values(value, cls.model_fields[info.field_name or ""].annotation)
 
     def _ports(self) -> dict[str, int]:
         """Return the listening ports among the fields, by key. Advertised ports are not included."""
@@ -43,10 +43,10 @@ class Model(BaseModel):
         return self.model_copy(update={key: port + offset for key, port in ports.items()})
 
 
-def _unquoted(value: object, annotation: object) -> object:
+def _unquote_values(value: object, annotation: object) -> object:
     if isinstance(value, dict) and get_origin(annotation) is dict:
         key_type, _ = get_args(annotation)
-        unquoted = {_unquoted(key, key_type): item for key, item in value.items()}
+        unquoted = {_unquote_values(key, key_type): item for key, item in value.items()}
         return unquoted if len(unquoted) == len(value) else value
     types = _plain_types(annotation)
     if not isinstance(value, str) or str in types:

@@ -219,12 +219,12 @@ def explain(detail: ErrorDetails, root: type[BaseModel]) -> list[str]:
     if detail["type"] == "value_error":
         return [f"{path}: {detail['ctx']['error']}"]
     if detail["type"] in ("model_type", "dict_type"):
-        return [f"{path}: {_shown(detail['input'])} should be a mapping"]
+        return [f"{path}: {_format_value(detail['input'])} should be a mapping"]
     message = detail["msg"].removeprefix("Input ")
-    return [f"{path}: {_shown(detail['input'])} {message}" if message != detail["msg"] else f"{path}: {message}"]
+    return [f"{path}: {_format_value(detail['input'])} {message}" if message != detail["msg"] else f"{path}: {message}"]
 
 
-def _shown(value: object) -> str:
+def _format_value(value: object) -> str:
     """Format a shortened `value` for an error message. With aliases, a few lines of YAML can expand to more than fits
     in memory.
     """

@@ -260,7 +260,7 @@ class Limits(Model):
     max_partitions: Annotated[int, Field(ge=1)] = 20_000
     """The most partitions in the cluster. A large topic is rejected earlier if it would overload a node."""
 
-    def within(self, memory_bytes: int) -> Limits:
+    def scaled_to_memory(self, memory_bytes: int) -> Limits:
         """Return these limits with default cache sizes that suit a process with this much memory."""
         names = ("tail_cache_bytes", "queue_cache_bytes")
         caches = [name for name in names if getattr(self, name) == Limits.model_fields[name].default]
@@ -402,7 +402,7 @@ class ClusterConfig(Model):
         return self.permissions is not None or (self.tls.client_certificates and not self.tls.allow_plain_text)
 
     @property
-    def knows_by_certificate(self) -> bool:
+    def requires_client_certificates(self) -> bool:
         """Whether certificates are the only way to authenticate, so that clients without one are rejected.
 
         This is False while plain text is accepted, so that clients with a login can move to TLS before permissions are
@@ -444,7 +444,7 @@ class ClusterConfig(Model):
         """The nodes that form the cluster and vote in the controller's Raft group: the first `CONTROLLER_VOTERS_MAX`
         nodes of the file, sorted by id.
         """
-        return tuple(NodeId(node.id) for node in self._seed())
+        return tuple(NodeId(node.id) for node in self._seed_nodes())
 
     @property
     def seed_digest(self) -> bytes:
@@ -454,7 +454,7 @@ class ClusterConfig(Model):
         Nodes form a cluster only with nodes that have the same digest. So a node with the file of another cluster, or
         with an old copy of this file, cannot take part. The digest does not cover keys that may change later.
         """
-        voters = [[node.id, node.host, node.peer_port] for node in self._seed()]
+        voters = [[node.id, node.host, node.peer_port] for node in self._seed_nodes()]
         text = json.dumps([self.cluster, voters], separators=(",", ":"), ensure_ascii=True)
         return hashlib.sha256(text.encode("ascii")).digest()
 
@@ -491,7 +491,7 @@ class ClusterConfig(Model):
     def port_step(self, entry: NodeEntry) -> int:
         return entry.port_step or sum(other.host == entry.host for other in self.nodes)
 
-    def _seed(self) -> list[NodeEntry]:
+    def _seed_nodes(self) -> list[NodeEntry]:
         return sorted(self.nodes[:CONTROLLER_VOTERS_MAX], key=lambda node: node.id)
 
 
@@ -562,7 +562,7 @@ class NodeConfig:
         return Address(self.entry.bind_host, self.entry.http_port)
 
     @property
-    def binds(self) -> tuple[Address, ...]:
+    def bind_addresses(self) -> tuple[Address, ...]:
         """Every address where the node listens."""
         entry = self.entry
         named = ((entry.bind_host_of(listener), listener.ports) for listener in entry.named_listeners.values())
@@ -596,7 +596,7 @@ class NodeConfig:
             return None
         return entry.advertised_client_host or entry.host, entry.advertised_kafka_port or entry.kafka_port
 
-    def advertised(self, listener: str, key: str, node_id: NodeId) -> Address | None:
+    def advertised_address(self, listener: str, key: str, node_id: NodeId) -> Address | None:
         """Return the address that a node advertises for a port of a named listener, or None if it has no such port.
 
         `key` is one of `ADVERTISED_PORTS`.
@@ -620,7 +620,7 @@ class NodeConfig:
             (f"{name}.{key}", address.host, address.port)
             for name in self.entry.named_listeners
             for key in ADVERTISED_PORTS
-            if (address := self.advertised(name, key, self.node_id))
+            if (address := self.advertised_address(name, key, self.node_id))
         )
 
     @property
@@ -637,7 +637,7 @@ def _problems(config: ClusterConfig) -> Iterator[str]:
         return
     yield from _duplicates(config.nodes)
     yield from _process_conflicts(config)
-    yield from _unreachable(config)
+    yield from _unreachable_problems(config)
     yield from _listener_problems(config)
     if config.permissions is not None and config.tls is None:
         yield (
@@ -647,7 +647,7 @@ def _problems(config: ClusterConfig) -> Iterator[str]:
     if config.permissions is not None:
         yield from conflicting_entries(config.permissions.tokens)
     yield from _impossible_defaults(config)
-    yield from _unsafe_times(config.timeouts)
+    yield from _unsafe_timeouts(config.timeouts)
     limits = config.limits
     least = 32 * limits.max_batch_bytes  # calls get a sixteenth of the memory, and each batch counts twice
     if 0 < limits.memory_bytes < least:
@@ -705,7 +705,7 @@ def _resources(node: NodeEntry) -> Iterator[tuple[str, int]]:
     yield from ((f"the address {address}", address.port) for address in addresses)
 
 
-def _unreachable(config: ClusterConfig) -> Iterator[str]:
+def _unreachable_problems(config: ClusterConfig) -> Iterator[str]:
     ids = set[int](config.process_ids)
     for position, node in enumerate(config.nodes):
         for target in sorted(node.peer_overrides):
@@ -749,7 +749,7 @@ def _impossible_defaults(config: ClusterConfig) -> Iterator[str]:
         )
 
 
-def _unsafe_times(timeouts: Timeouts) -> Iterator[str]:
+def _unsafe_timeouts(timeouts: Timeouts) -> Iterator[str]:
     least = 10 * timeouts.heartbeat_interval_ms
     if timeouts.election_timeout_ms < least:
         yield (

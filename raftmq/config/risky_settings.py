@@ -27,25 +27,25 @@ SHUTDOWN_LONG_MS = 30_000
 """The time for stopping a node in the systemd unit, the compose file and the Helm chart."""
 
 
-def pitfalls(config: ClusterConfig) -> Iterator[str]:
+def find_risky_settings(config: ClusterConfig) -> Iterator[str]:
     is_local = all(is_loopback(node.host) and is_loopback(node.bind_host) for node in config.nodes)
-    yield from _quorum(config, is_local=is_local)
+    yield from _quorum_warnings(config, is_local=is_local)
     for position, node in enumerate(config.nodes):
-        yield from _node(f"nodes[{position}]", node)
-    yield from _directories(config, is_local=is_local)
+        yield from _node_warnings(f"nodes[{position}]", node)
+    yield from _directory_warnings(config, is_local=is_local)
     if not is_local:
-        yield from _addresses(config)
-        yield from _hosts(config)
-        yield from _racks(config)
-    yield from _listeners(config)
-    yield from _defaults(config)
-    yield from _times(config.timeouts)
-    yield from _limits(config.limits)
-    yield from _access(config, is_local=is_local)
+        yield from _address_warnings(config)
+        yield from _host_warnings(config)
+        yield from _rack_warnings(config)
+    yield from _listener_warnings(config)
+    yield from _default_warnings(config)
+    yield from _timeout_warnings(config.timeouts)
+    yield from _limit_warnings(config.limits)
+    yield from _access_warnings(config, is_local=is_local)
     yield from _shared_user_names(config)
 
 
-def _quorum(config: ClusterConfig, *, is_local: bool) -> Iterator[str]:
+def _quorum_warnings(config: ClusterConfig, *, is_local: bool) -> Iterator[str]:
     count = len(config.nodes)
     if count == 1 and not is_local:
         yield (
@@ -58,7 +58,7 @@ def _quorum(config: ClusterConfig, *, is_local: bool) -> Iterator[str]:
         yield "nodes: four nodes tolerate one failure, the same as three; tolerating two failures takes five"
 
 
-def _node(path: str, node: NodeEntry) -> Iterator[str]:
+def _node_warnings(path: str, node: NodeEntry) -> Iterator[str]:
     for key, port in node.ports.items():
         if port in OUTGOING_PORTS:
             span = f"{OUTGOING_PORTS[0]} to {OUTGOING_PORTS[-1]}"
@@ -70,7 +70,7 @@ def _node(path: str, node: NodeEntry) -> Iterator[str]:
         yield f"{path}.peer_overrides.{target}: node {target} is contacted only at {address}: use this for a proxy"
 
 
-def _directories(config: ClusterConfig, *, is_local: bool) -> Iterator[str]:
+def _directory_warnings(config: ClusterConfig, *, is_local: bool) -> Iterator[str]:
     for position, node in enumerate(config.nodes):
         folder = next((folder for folder in EMPTIED_AT_BOOT if Path(folder) in node.data.parents), None)
         if folder and not is_local:
@@ -82,7 +82,7 @@ def _directories(config: ClusterConfig, *, is_local: bool) -> Iterator[str]:
             )
 
 
-def _addresses(config: ClusterConfig) -> Iterator[str]:
+def _address_warnings(config: ClusterConfig) -> Iterator[str]:
     """Check the addresses of nodes that other machines connect to."""
     first: dict[str, int] = {}
     for position, node in enumerate(config.nodes):
@@ -99,7 +99,7 @@ def _addresses(config: ClusterConfig) -> Iterator[str]:
             )
 
 
-def _listeners(config: ClusterConfig) -> Iterator[str]:
+def _listener_warnings(config: ClusterConfig) -> Iterator[str]:
     """Check each named listener once, at the first node that has it."""
     checked = set()
     for position, node in enumerate(config.nodes):
@@ -113,14 +113,14 @@ def _listeners(config: ClusterConfig) -> Iterator[str]:
                 yield f"{path}.tls: anyone on this network can read the {secrets} and messages of its clients"
             for key in (key for key in ADVERTISED_PORTS if key in listener.ports):
                 view = config.node(node.id)
-                addresses = {other.id: view.advertised(name, key, NodeId(other.id)) for other in config.nodes}
+                addresses = {other.id: view.advertised_address(name, key, NodeId(other.id)) for other in config.nodes}
                 if missing := [node_id for node_id, address in addresses.items() if address is None]:
                     yield f"{path}.{key}: node {missing[0]} lacks this port, so clients cannot reach its partitions"
                 elif len(set(addresses.values())) < len(addresses):
                     yield f"{path}.{key}: several nodes advertise the same address, but each needs its own"
 
 
-def _hosts(config: ClusterConfig) -> Iterator[str]:
+def _host_warnings(config: ClusterConfig) -> Iterator[str]:
     first: dict[str, int] = {}
     for position, node in enumerate(config.nodes):
         if (other := first.setdefault(node.host, node.id)) != node.id:
@@ -129,7 +129,7 @@ def _hosts(config: ClusterConfig) -> Iterator[str]:
             )
 
 
-def _racks(config: ClusterConfig) -> Iterator[str]:
+def _rack_warnings(config: ClusterConfig) -> Iterator[str]:
     voters = config.nodes[:CONTROLLER_VOTERS_MAX]
     racks = Counter(node.rack for node in voters)
     rack, most = racks.most_common(1)[0]
@@ -145,7 +145,7 @@ def _racks(config: ClusterConfig) -> Iterator[str]:
                 yield f"nodes[{position}]: node {node.id} has no 'rack' and others have: it counts as a rack of its own"
 
 
-def _defaults(config: ClusterConfig) -> Iterator[str]:
+def _default_warnings(config: ClusterConfig) -> Iterator[str]:
     replicas = config.replication_factor
     nodes = len(config.nodes)
     if replicas == 1 and nodes > 1:
@@ -155,7 +155,7 @@ def _defaults(config: ClusterConfig) -> Iterator[str]:
         yield f"defaults.{key}: all {replicas} replicas are needed: while a node is down, writes are rejected"
 
 
-def _times(timeouts: Timeouts) -> Iterator[str]:
+def _timeout_warnings(timeouts: Timeouts) -> Iterator[str]:
     election = timeouts.election_timeout_ms
     produce = timeouts.produce_timeout_ms
     lag = timeouts.replica_lag_max_ms
@@ -191,7 +191,7 @@ def _times(timeouts: Timeouts) -> Iterator[str]:
         )
 
 
-def _limits(limits: Limits) -> Iterator[str]:
+def _limit_warnings(limits: Limits) -> Iterator[str]:
     used = limits.produce_memory_bytes + limits.tail_cache_bytes + limits.queue_cache_bytes
     if 0 < limits.memory_bytes < used:
         yield (
@@ -230,7 +230,7 @@ def _overlap(prefix: str, other: str) -> bool:
     return prefix.startswith(other) or other.startswith(prefix)
 
 
-def _access(config: ClusterConfig, *, is_local: bool) -> Iterator[str]:
+def _access_warnings(config: ClusterConfig, *, is_local: bool) -> Iterator[str]:
     if config.accepts_both:
         yield (
             "tls.allow_plain_text: step one of two in securing a cluster: nodes accept both TLS and plain text. "

@@ -52,13 +52,19 @@ class Layout:
 
 def render(layout: Layout) -> str:
     """Generate the text of the file. It is not checked here; ``parse`` checks it."""
-    nodes = "\n".join("\n".join(lines) + "\n" for lines in _nodes(layout))
+    nodes = "\n".join("\n".join(lines) + "\n" for lines in _node_lines(layout))
     return "\n".join(
-        (_head(layout), nodes, _defaults(len(layout.hosts)), _SETTINGS + _console(layout), _access(layout))
+        (
+            _header_text(layout),
+            nodes,
+            _defaults_text(len(layout.hosts)),
+            _SETTINGS + _console_text(layout),
+            _access_text(layout),
+        )
     )
 
 
-def _head(layout: Layout) -> str:
+def _header_text(layout: Layout) -> str:
     count = len(layout.hosts)
     nodes = "one node" if count == 1 else f"{count} nodes"
     if layout.is_local:
@@ -72,12 +78,12 @@ def _head(layout: Layout) -> str:
 # that, the cluster itself stores its membership. Times are in milliseconds and sizes in bytes. Commented-out timeouts
 # and limits show their defaults. `raftmq config check` looks for mistakes.
 
-{_commented(f"cluster: {_scalar(layout.cluster)}", "permanent; nodes with another cluster name are rejected")}
+{_with_comment(f"cluster: {_scalar(layout.cluster)}", "permanent; nodes with another cluster name are rejected")}
 
 nodes:"""
 
 
-def _nodes(layout: Layout) -> Iterator[list[str]]:
+def _node_lines(layout: Layout) -> Iterator[list[str]]:
     """Yield the lines of each node. The lines of the first node have comments that explain the keys."""
     sharing = Counter(layout.hosts)
     seen = Counter[str]()
@@ -107,13 +113,13 @@ def _nodes(layout: Layout) -> Iterator[list[str]]:
             keys.append((rack, "replicas of a partition go into different racks where possible"))
         lines = [f"{'    ' if i else '  - '}{key}" for i, (key, _) in enumerate(keys)]
         if number == 1:
-            lines = [_commented(line, comment) for line, (_, comment) in zip(lines, keys, strict=True)]
+            lines = [_with_comment(line, comment) for line, (_, comment) in zip(lines, keys, strict=True)]
             if not layout.is_local:
-                lines.append(_commented(f"    # {rack}", "replicas go into different racks"))
+                lines.append(_with_comment(f"    # {rack}", "replicas go into different racks"))
             if not layout.has_all_ports:
-                lines.append(_commented(f"    # {kafka}", "listener for Kafka clients"))
-                lines.append(_commented(f"    # {amqp}", "listener for RabbitMQ clients (AMQP 0-9-1)"))
-                lines.append(_commented(f"    # {sqs}", "listener for Amazon SQS clients (HTTP)"))
+                lines.append(_with_comment(f"    # {kafka}", "listener for Kafka clients"))
+                lines.append(_with_comment(f"    # {amqp}", "listener for RabbitMQ clients (AMQP 0-9-1)"))
+                lines.append(_with_comment(f"    # {sqs}", "listener for Amazon SQS clients (HTTP)"))
             lines += _MORE_OF_A_NODE
         yield lines
 
@@ -127,7 +133,7 @@ _MORE_OF_A_NODE = (
 )
 
 
-def _defaults(nodes: int) -> str:
+def _defaults_text(nodes: int) -> str:
     unset = "# " if nodes < 3 else ""  # so that the defaults grow with the cluster
     return f"""\
 # Defaults for new topics.
@@ -186,11 +192,11 @@ limits:
 """
 
 
-def _console(layout: Layout) -> str:
+def _console_text(layout: Layout) -> str:
     return "console: true\n" if layout.tls else "# console: true\n"
 
 
-def _access(layout: Layout) -> str:
+def _access_text(layout: Layout) -> str:
     off = "" if layout.tls else "# "
     word = "# insecure: true" if layout.is_local or layout.tls else "insecure: true"
     return f"""\
@@ -212,7 +218,7 @@ def _access(layout: Layout) -> str:
 """
 
 
-def _commented(text: str, comment: str) -> str:
+def _with_comment(text: str, comment: str) -> str:
     return f"{text:<30} # {comment}"
 
 

@@ -13,7 +13,7 @@ from raftmq.common.frozen_dataclass import frozen
 from raftmq.config.default_paths import ConfigError
 from raftmq.config.loader import MERGE, compose, load, read
 from raftmq.config.models import ClusterConfig
-from raftmq.config.risky_settings import pitfalls
+from raftmq.config.risky_settings import find_risky_settings
 
 
 class Severity(Enum):
@@ -44,13 +44,13 @@ def check(file: Path) -> tuple[ClusterConfig | None, list[Finding]]:
     except ConfigError as error:
         if isinstance(error.__cause__, OSError):
             raise
-        return None, [_of_problem(problem, text) for problem in error.problems]
+        return None, [_problem_to_finding(problem, text) for problem in error.problems]
     root = compose(text)
-    findings = [_finding(Severity.WARNING, warning, root) for warning in pitfalls(config)]
+    findings = [_to_finding(Severity.WARNING, warning, root) for warning in find_risky_settings(config)]
     return config, sorted(findings, key=lambda finding: finding.line or 0)
 
 
-def _of_problem(problem: str, text: str) -> Finding:
+def _problem_to_finding(problem: str, text: str) -> Finding:
     """Convert one problem text of a ConfigError to a result with a line number. The text begins with the key's path or,
     for invalid YAML, with a line number.
     """
@@ -60,17 +60,17 @@ def _of_problem(problem: str, text: str) -> Finding:
         root = compose(text)
     except (yaml.YAMLError, ValueError):
         root = None
-    return _finding(Severity.ERROR, problem, root)
+    return _to_finding(Severity.ERROR, problem, root)
 
 
-def _finding(severity: Severity, message: str, root: yaml.Node | None) -> Finding:
+def _to_finding(severity: Severity, message: str, root: yaml.Node | None) -> Finding:
     key, _, rest = message.partition(": ")
-    if _steps(key)[0] in ClusterConfig.model_fields or _child(root, key):
+    if _split_key_path(key)[0] in ClusterConfig.model_fields or _child(root, key):
         return Finding(severity, line_of(root, key), key, rest)
     return Finding(severity, None, "", message)
 
 
-def _steps(key: str) -> list[str | int]:
+def _split_key_path(key: str) -> list[str | int]:
     """Split a path into its steps: ``nodes[0].host`` into ``nodes``, 0 and ``host``."""
     return [int(index) if index else name for index, name in re.findall(r"\[(\d+)\]|([^.\[\]]+)", key)] or [key]
 
@@ -81,7 +81,7 @@ def line_of(root: yaml.Node | None, key: str) -> int | None:
         return whole[1].line + 1
     node = root
     line = None
-    for step in _steps(key):
+    for step in _split_key_path(key):
         child = _child(node, step)
         if child is None:
             break

@@ -12,7 +12,7 @@ from statistics import median_low
 from raftmq.common.frozen_dataclass import frozen
 from raftmq.health import saturation
 from raftmq.health.merge_reports import Survey
-from raftmq.health.tls_migration import before_permissions, commands, missing_rules, with_commands
+from raftmq.health.tls_migration import commands, missing_rules, steps_before_acls, with_commands
 from raftmq.health.types import (
     ClusterDescription,
     ClusterNodeDescription,
@@ -62,7 +62,7 @@ class Health:
 
 
 @frozen
-class Finding:
+class HealthFinding:
     """One health problem, and the node or topic that it concerns."""
 
     text: str
@@ -97,18 +97,18 @@ class Snapshot:
     @property
     def away(self) -> list[int]:
         """The nodes that did not respond, and from which no other node hears."""
-        heard = frozenset[int]() if self.survey is None else self.survey.heard
+        heard = frozenset[int]() if self.survey is None else self.survey.indirectly_heard_nodes
         return sorted(self.silent.keys() - heard)
 
     @property
-    def hanging(self) -> list[int]:
+    def hanging_nodes(self) -> list[int]:
         """The nodes of `away` whose peer port accepts connections. They may well be running, so they are not down."""
         return [node for node in self.away if self.survey is not None and node in self.survey.hanging]
 
     @property
     def down(self) -> list[int]:
         """The nodes that show no sign of life at all."""
-        return [node for node in self.away if node not in self.hanging]
+        return [node for node in self.away if node not in self.hanging_nodes]
 
     @property
     def hosts(self) -> dict[int, list[ClusterNodeDescription]]:
@@ -143,17 +143,17 @@ class Snapshot:
         return () if self.survey is None else self.survey.lost
 
     @property
-    def relayed(self) -> Mapping[tuple[int, int], tuple[int, ...]]:
-        return {} if self.survey is None else self.survey.relayed
+    def relayed_links(self) -> Mapping[tuple[int, int], tuple[int, ...]]:
+        return {} if self.survey is None else self.survey.relayed_links
 
     def find_broken_links(self, nodes: Collection[int]) -> list[tuple[int, int]]:
         """Return the broken links among `nodes` that no relay bypasses."""
-        relayed = self.relayed
+        relayed = self.relayed_links
         return [link for link in self.lost if link not in relayed and set(link).issubset(nodes)]
 
     def describe_relays(self, links: Collection[tuple[int, int]]) -> str:
         """Return a sentence to append about the relays of the broken `links`, or "" unless all of them have one."""
-        relayed = self.relayed
+        relayed = self.relayed_links
         if not relayed.keys() >= set(links):
             return ""
         relays = sorted({relay for link in links for relay in relayed[link]})
@@ -171,7 +171,7 @@ class Snapshot:
                     return replica.lag.get(node, 0 if replica.leader == node else None)
         return None
 
-    def returning(self, topic: str, partition: PartitionDescription, node: int) -> str:
+    def out_of_sync_reason(self, topic: str, partition: PartitionDescription, node: int) -> str:
         """Return why a node's replica does not count as in sync yet, or "" if it does or its state is unknown.
 
         A "suspect" replica may have lost entries that it had acknowledged, and neither votes nor counts towards a
@@ -190,7 +190,7 @@ class Snapshot:
         return "catching up" if partition.in_sync and node not in partition.in_sync else ""
 
 
-def unready(node: ClusterNodeDescription, process: ServerDescription) -> tuple[str, ...]:
+def unready_reasons(node: ClusterNodeDescription, process: ServerDescription) -> tuple[str, ...]:
     """Return the reasons why a node is not ready, as its process reports them.
 
     A node whose release is too old for such a report is judged by its boot count. If the cluster knows only an older
@@ -207,8 +207,8 @@ def unready(node: ClusterNodeDescription, process: ServerDescription) -> tuple[s
 def health(snapshot: Snapshot) -> Health:
     cluster = snapshot.cluster
     partitions = snapshot.partitions
-    fatal = list(_fatal(snapshot))
-    lesser = [finding.text for finding in _lesser(snapshot)]
+    fatal = list(_fatal_problems(snapshot))
+    lesser = [finding.text for finding in _nonfatal_findings(snapshot)]
     if fatal:
         return Health(Level.UNAVAILABLE, tuple(fatal + lesser))
     if lesser:
@@ -222,12 +222,12 @@ def health(snapshot: Snapshot) -> Health:
     return Health(Level.HEALTHY, reasons)
 
 
-def findings(snapshot: Snapshot) -> list[Finding]:
+def findings(snapshot: Snapshot) -> list[HealthFinding]:
     """Return the reasons why ``health`` considers the cluster unhealthy, if any."""
-    return [*(Finding(text, is_urgent=True) for text in _fatal(snapshot)), *_lesser(snapshot)]
+    return [*(HealthFinding(text, is_urgent=True) for text in _fatal_problems(snapshot)), *_nonfatal_findings(snapshot)]
 
 
-def _fatal(snapshot: Snapshot) -> Iterator[str]:
+def _fatal_problems(snapshot: Snapshot) -> Iterator[str]:
     if snapshot.cluster.controller is None:
         yield _leaderless_controller(snapshot)
     partitions = snapshot.partitions
@@ -252,9 +252,10 @@ def _leaderless_controller(snapshot: Snapshot) -> str:
     down = [node for node in voters if node in snapshot.down]
     if voters and 2 * (len(voters) - len(down)) <= len(voters):
         return (
-            f"no quorum: {name_nodes(down)} of the {len(voters)} that elect the controller ({numbers(voters, ', ')}) "
-            f"{'is' if len(down) == 1 else 'are'} down, and nothing can be changed until enough of them are back. If "
-            "their disks are lost permanently, 'raftmq cluster recover' shows how to continue without them"
+            f"no quorum: {name_nodes(down)} of the {len(voters)} that elect the controller "
+            f"({format_numbers(voters, ', ')}) {'is' if len(down) == 1 else 'are'} down, and nothing can be changed "
+            f"until enough of them are back. If their disks are lost permanently, 'raftmq cluster recover' shows how "
+            f"to continue without them"
         )
     away = [node for node in voters if node in snapshot.away]
     if voters and 2 * (len(voters) - len(away)) <= len(voters):
@@ -264,8 +265,9 @@ def _leaderless_controller(snapshot: Snapshot) -> str:
     if empty and has_metadata and 2 * (len(voters) - len(down) - len(empty)) <= len(voters):
         return (
             f"no quorum: {name_nodes(sorted(down + empty))} of the {len(voters)} that elect the controller "
-            f"({numbers(voters, ', ')}) cannot vote, being down or having an empty disk. Start them with the disks "
-            "that they had. If those are lost permanently, 'raftmq cluster recover' shows how to continue without them"
+            f"({format_numbers(voters, ', ')}) cannot vote, being down or having an empty disk. Start them with the "
+            f"disks that they had. If those are lost permanently, 'raftmq cluster recover' shows how to continue "
+            f"without them"
         )
     if snapshot.find_broken_links(voters):
         return "the controller has no leader, and links between its voters are broken: check the network and its MTU"
@@ -276,38 +278,38 @@ def _has_no_metadata(snapshot: Snapshot, node: int) -> bool:
     return any(not replica.group_id and not replica.last_index for replica in snapshot.replicas.get(node) or ())
 
 
-def _lesser(snapshot: Snapshot) -> Iterator[Finding]:
+def _nonfatal_findings(snapshot: Snapshot) -> Iterator[HealthFinding]:
     cluster = snapshot.cluster
     away = snapshot.away
     # A node that waits to be added answers no client. Without a controller, the list of members may be outdated.
     members = {node.info.node_id for node in cluster.nodes}
     outside = [node for node in away if node not in members and cluster.controller is not None]
     if lost := [node for node in snapshot.down if node not in outside]:
-        yield Finding(f"{snapshot.name_hosts(lost)} down", lost[0], is_urgent=True)
-    if hanging := [node for node in snapshot.hanging if node not in outside]:
-        yield Finding(f"{snapshot.name_hosts(hanging)} silent: {SILENT_CAUSES}", hanging[0], is_urgent=True)
+        yield HealthFinding(f"{snapshot.name_hosts(lost)} down", lost[0], is_urgent=True)
+    if hanging := [node for node in snapshot.hanging_nodes if node not in outside]:
+        yield HealthFinding(f"{snapshot.name_hosts(hanging)} silent: {SILENT_CAUSES}", hanging[0], is_urgent=True)
     for node in outside:
         advice = f"once it is running, add it with 'raftmq cluster add-node {node} --peer HOST:PEER_PORT'"
-        yield Finding(f"node {node} is not a member yet: {advice}", node)
-    yield from (Finding(text, is_urgent=True) for text in _links(snapshot))
+        yield HealthFinding(f"node {node} is not a member yet: {advice}", node)
+    yield from (HealthFinding(text, is_urgent=True) for text in _link_findings(snapshot))
     for node, why in snapshot.silent.items():
         if node not in away:
-            yield Finding(
+            yield HealthFinding(
                 f"node {node} is running but does not respond" + (f": {why}" if why else ""), node, is_urgent=True
             )
-    yield from _outside(snapshot)
-    yield from _expiring(snapshot)
-    yield from _throttled(snapshot)
+    yield from _unready_node_findings(snapshot)
+    yield from _expiring_certificates(snapshot)
+    yield from _throttle_findings(snapshot)
     short = [n.info.node_id for n in cluster.nodes if n.disk in ("low", "full")]
     if short:
-        text = f"low disk space on node {numbers(short, ', ')}: it rejects writes"
-        yield Finding(text, short[0], is_urgent=True)
+        text = f"low disk space on node {format_numbers(short, ', ')}: it rejects writes"
+        yield HealthFinding(text, short[0], is_urgent=True)
     for node, view in sorted(snapshot.views.items()):
         if view.slow_sync_ms:
-            yield Finding(f"the disk of node {node} is slow: a sync takes {view.slow_sync_ms / 1000:.1f} s", node)
+            yield HealthFinding(f"the disk of node {node} is slow: a sync takes {view.slow_sync_ms / 1000:.1f} s", node)
     damage = {text: node for node, view in sorted(snapshot.views.items(), reverse=True) for text in view.damage}
-    yield from (Finding(text, node, is_urgent=True) for text, node in sorted(damage.items()))
-    yield from _clocks(snapshot)
+    yield from (HealthFinding(text, node, is_urgent=True) for text, node in sorted(damage.items()))
+    yield from _clock_skew_findings(snapshot)
     yield from _on_probation(snapshot)
     behind = [
         (topic, described)
@@ -317,19 +319,19 @@ def _lesser(snapshot: Snapshot) -> Iterator[Finding]:
     if behind:
         on = sorted({node for _, described in behind for node in set(described.replicas) - set(described.in_sync)})
         out = f"with a replica out of sync on {snapshot.name_hosts(on)}"
-        yield Finding(f"{count(len(behind), 'partition')} {out}: {name_partitions(behind)}")
+        yield HealthFinding(f"{count(len(behind), 'partition')} {out}: {name_partitions(behind)}")
     suspect = sorted(
         {node for node, replicas in snapshot.replicas.items() for r in replicas or () if r.suspect}
         | {node for node, view in snapshot.views.items() if view.suspect}
     )
     if suspect:
-        yield Finding(f"suspect (may have lost synced data): node {numbers(suspect, ', ')}", suspect[0])
+        yield HealthFinding(f"suspect (may have lost synced data): node {format_numbers(suspect, ', ')}", suspect[0])
     for node, view in sorted(snapshot.views.items()):
         if view.saturation is not None:
-            yield Finding(f"node {node} is saturated: {saturation.summary(view.saturation)}", node)
+            yield HealthFinding(f"node {node} is saturated: {saturation.summary(view.saturation)}", node)
 
 
-def _links(snapshot: Snapshot) -> Iterator[str]:
+def _link_findings(snapshot: Snapshot) -> Iterator[str]:
     """Yield a health message for each network failure between running nodes, starting with the worst affected node."""
     # Members do not connect to a node that waits to be added. Without a controller, the members may be outdated.
     members = {node.info.node_id for node in snapshot.cluster.nodes}
@@ -350,10 +352,10 @@ def _links(snapshot: Snapshot) -> Iterator[str]:
         lost = {pair for pair in lost if node not in pair}
 
 
-def _on_probation(snapshot: Snapshot) -> Iterator[Finding]:
+def _on_probation(snapshot: Snapshot) -> Iterator[HealthFinding]:
     nodes = {node for view in snapshot.views.values() for node in view.probation_node_ids}
     for node in sorted(nodes.difference(snapshot.down)):
-        yield Finding(
+        yield HealthFinding(
             f"node {node} keeps falling behind: until it is steady, it is an in-sync replica only where it is needed. "
             "Check its network, its disk and the other programs on its host",
             node,
@@ -366,37 +368,39 @@ def _host_views(snapshot: Snapshot) -> list[tuple[int, NodeView]]:
     return [(node, view) for node, view in sorted(snapshot.views.items()) if node not in additional]
 
 
-def _expiring(snapshot: Snapshot) -> Iterator[Finding]:
+def _expiring_certificates(snapshot: Snapshot) -> Iterator[HealthFinding]:
     """Report certificates that expire within `EXPIRES_SOON`. Nothing can connect to a node with an expired
     certificate.
     """
     for node, view in _host_views(snapshot):
         for problem in view.certificate_problems:
-            yield Finding(f"node {node} cannot use its certificate files, and would fail to restart: {problem}", node)
+            yield HealthFinding(
+                f"node {node} cannot use its certificate files, and would fail to restart: {problem}", node
+            )
         if view.certificate_expires is None or view.certificate_expires - snapshot.taken >= EXPIRES_SOON:
             continue
         left = view.certificate_expires - snapshot.taken
         left_ms = left // timedelta(milliseconds=1)
-        when = f"expires in {duration(left_ms)}" if left_ms > 0 else "has expired: new connections fail"
+        when = f"expires in {format_duration(left_ms)}" if left_ms > 0 else "has expired: new connections fail"
         text = f"the certificate of node {node} {when}. Renew it with 'raftmq certs renew' or 'helm upgrade'"
-        yield Finding(text, node, is_urgent=left < timedelta(days=1))
+        yield HealthFinding(text, node, is_urgent=left < timedelta(days=1))
 
 
-def _clocks(snapshot: Snapshot) -> Iterator[Finding]:
+def _clock_skew_findings(snapshot: Snapshot) -> Iterator[HealthFinding]:
     """Report nodes whose clock differs from those of the others."""
     clocks = {node: view.time_ms for node, view in _host_views(snapshot) if view.time_ms}
     middle = median_low(clocks.values()) if clocks else 0
     for node, time_ms in clocks.items():
         if abs(time_ms - middle) >= CLOCKS_APART_MS:
             way = "ahead" if time_ms > middle else "behind"
-            yield Finding(
-                f"the clock of node {node} is {duration(abs(time_ms - middle))} {way} of the others': check time "
-                "synchronization on its host",
+            yield HealthFinding(
+                f"the clock of node {node} is {format_duration(abs(time_ms - middle))} {way} of the others': check "
+                f"time synchronization on its host",
                 node,
             )
 
 
-def duration(milliseconds: int) -> str:
+def format_duration(milliseconds: int) -> str:
     """Format a duration, such as "4 s", "3 min", "2 h" or "5 days"."""
     for unit, size in (("days", 172_800_000), ("h", 7_200_000), ("min", 120_000)):
         if milliseconds >= size:
@@ -404,32 +408,32 @@ def duration(milliseconds: int) -> str:
     return f"{milliseconds // 1000} s"
 
 
-def _outside(snapshot: Snapshot) -> Iterator[Finding]:
+def _unready_node_findings(snapshot: Snapshot) -> Iterator[HealthFinding]:
     """Report nodes that answer, but are not ready, not registered with the controller, or fenced."""
     node_infos = {node.info.node_id: node.info for node in snapshot.cluster.nodes}
     cut = {node for pair in snapshot.lost for node in pair}
     for node, unready in sorted(snapshot.unready.items()):
         # A missing controller and processes that are down are reported from all nodes' responses, not from this one's.
         reasons = [why for why in unready if not why.startswith(("controller:", "processes:"))]
-        yield from (Finding(f"node {node}: {why}", node) for why in reasons)
+        yield from (HealthFinding(f"node {node}: {why}", node) for why in reasons)
         if node not in node_infos and not reasons:
-            yield Finding(f"node {node} is running, but has not registered with the controller yet", node)
+            yield HealthFinding(f"node {node} is running, but has not registered with the controller yet", node)
     for node, info in node_infos.items():
         if info.fenced and node not in snapshot.silent and node not in cut:
-            yield Finding(f"node {node} fenced: the controller has not received its heartbeats", node)
+            yield HealthFinding(f"node {node} fenced: the controller has not received its heartbeats", node)
 
 
-def _throttled(snapshot: Snapshot) -> Iterator[Finding]:
+def _throttle_findings(snapshot: Snapshot) -> Iterator[HealthFinding]:
     for view in snapshot.views.values():
         for throttle in view.restraints:
             whose = f"producers of {throttle.topic}" if throttle.topic else "producers"
             text = f"{whose} {'are' if throttle.refuses else 'may soon be'} throttled: {throttle.cause}"
-            yield Finding(text, topic=throttle.topic, is_urgent=throttle.refuses)
+            yield HealthFinding(text, topic=throttle.topic, is_urgent=throttle.refuses)
 
 
 def warnings(snapshot: Snapshot) -> list[str]:
     """Return the risks that do not make the cluster unhealthy, because no node is at fault."""
-    return [*openness(snapshot), *_single_points_of_failure(snapshot), *_expiring_clients(snapshot)]
+    return [*security_warnings(snapshot), *_single_points_of_failure(snapshot), *_expiring_clients(snapshot)]
 
 
 def _single_points_of_failure(snapshot: Snapshot) -> Iterator[str]:
@@ -447,7 +451,7 @@ def _single_points_of_failure(snapshot: Snapshot) -> Iterator[str]:
     fragile = [topic for topic in cluster.topics if topic.replication_factor < REDUNDANT]
     if named := [f"{topic.name} ({count_replicas(topic)})" for topic in fragile if not topic.has_chosen_replicas]:
         yield (
-            f"one failure can stop {count(len(named), 'topic')}: {_first_few(named)}. 'raftmq topic alter TOPIC "
+            f"one failure can stop {count(len(named), 'topic')}: {_format_first_few(named)}. 'raftmq topic alter TOPIC "
             f"replication_factor={REDUNDANT}' adds replicas, and setting a lower factor accepts the risk"
         )
 
@@ -462,12 +466,12 @@ def _expiring_clients(snapshot: Snapshot) -> Iterator[str]:
     soon = [f"{user!r} on {at:%Y-%m-%d %H:%M} UTC" for at, user in expiries if at - snapshot.taken < EXPIRES_SOON]
     if soon:
         yield (
-            f"client certificates expire: {_first_few(soon)}. Run 'raftmq certs renew', give clients their files, and "
-            "restart them. The warning ends when a client connects with its new certificate"
+            f"client certificates expire: {_format_first_few(soon)}. Run 'raftmq certs renew', give clients their "
+            f"files, and restart them. The warning ends when a client connects with its new certificate"
         )
 
 
-def openness(snapshot: Snapshot) -> list[str]:
+def security_warnings(snapshot: Snapshot) -> list[str]:
     """Return a warning if the cluster lacks authentication or ACLs, or an empty list."""
     cluster = snapshot.cluster
     views = snapshot.views
@@ -483,25 +487,25 @@ def openness(snapshot: Snapshot) -> list[str]:
     line = f"no permissions{which}: anyone with a certificate has full access"
     if len(lax) < len(views):
         return [line]  # a migration is in progress: ``tls_migration.progress`` gives the next step
-    if not (todo := "; ".join(before_permissions(views))):
+    if not (todo := "; ".join(steps_before_acls(views))):
         return [f"{line}. With 'permissions', no recently seen client would be rejected"]
     return [with_commands(f"{line}. Before you add 'permissions': {todo}", commands(missing_rules(views)))]
 
 
-def numbers(values: Iterable[int], between: str = " ") -> str:
+def format_numbers(values: Iterable[int], between: str = " ") -> str:
     return between.join(map(str, values))
 
 
 def name_nodes(nodes: Sequence[int], between: str = ", ") -> str:
-    return f"node{'' if len(nodes) == 1 else 's'} {numbers(nodes, between)}"
+    return f"node{'' if len(nodes) == 1 else 's'} {format_numbers(nodes, between)}"
 
 
 def name_partitions(partitions: Sequence[tuple[TopicDescription, PartitionDescription]]) -> str:
     """Name the first `PARTITIONS_NAMED` partitions, and count the others."""
-    return _first_few([f"{topic.name}/{partition.partition}" for topic, partition in partitions])
+    return _format_first_few([f"{topic.name}/{partition.partition}" for topic, partition in partitions])
 
 
-def _first_few(names: Sequence[str]) -> str:
+def _format_first_few(names: Sequence[str]) -> str:
     named = ", ".join(names[:PARTITIONS_NAMED])
     more = len(names) - PARTITIONS_NAMED
     return f"{named} and {more} more" if more > 0 else named

@@ -29,10 +29,10 @@ class Survey:
 
     @property
     def cluster(self) -> ClusterDescription:
-        return joined(self.views)
+        return merge_descriptions(self.views)
 
     @property
-    def heard(self) -> frozenset[int]:
+    def indirectly_heard_nodes(self) -> frozenset[int]:
         """The nodes that did not respond but are running, because another node still receives their messages."""
         links = [link for view in self.views.values() if view.view is not None for link in view.view.links]
         return frozenset(link.node_id for link in links if link.heard and link.connected) & self.silent.keys()
@@ -41,7 +41,7 @@ class Survey:
     def lost(self) -> tuple[tuple[int, int], ...]:
         """The broken network links between running nodes, as (sender, receiver) pairs of node ids. They include the
         links that relays bypass."""
-        running = self.views.keys() | self.heard
+        running = self.views.keys() | self.indirectly_heard_nodes
         lost_links: set[tuple[int, int]] = set()
         for node, description in self.views.items():
             for link in () if description.view is None else description.view.links:
@@ -51,7 +51,7 @@ class Survey:
         return tuple(sorted(lost_links))
 
     @property
-    def relayed(self) -> dict[tuple[int, int], tuple[int, ...]]:
+    def relayed_links(self) -> dict[tuple[int, int], tuple[int, ...]]:
         """The nodes that carry the traffic of each broken link that is bypassed, by (sender, receiver)."""
         return {
             (node, link.node_id): link.relays
@@ -74,28 +74,28 @@ class _Claim:
     epoch: int
 
 
-def joined(views: Mapping[int, ClusterDescription]) -> ClusterDescription:
+def merge_descriptions(views: Mapping[int, ClusterDescription]) -> ClusterDescription:
     """Merge the cluster descriptions from one or more nodes, keyed by node id, into a single description."""
     claims = [
         _Claim(node, view.controller, view.controller_epoch)
         for node, view in views.items()
         if view.controller is not None
     ]
-    leading = _leading(claims, views)
-    best = views[leading.leader] if leading is not None and leading.leader in views else newest(views)
-    topics = tuple(_topic(topic, views) for topic in best.topics)
+    leading = _choose_leader_claim(claims, views)
+    best = views[leading.leader] if leading is not None and leading.leader in views else newest_description(views)
+    topics = tuple(_merge_topic(topic, views) for topic in best.topics)
     led = Counter(partition.leader for topic in topics for partition in topic.partitions)
     return replace(
         best,
         controller=None if leading is None else leading.leader,
         controller_epoch=0 if leading is None else leading.epoch,
         topics=topics,
-        nodes=tuple(_node(node, led[node.info.node_id], views) for node in best.nodes),
+        nodes=tuple(_merge_node(node, led[node.info.node_id], views) for node in best.nodes),
         view=None,
     )
 
 
-def newest(views: Mapping[int, ClusterDescription]) -> ClusterDescription:
+def newest_description(views: Mapping[int, ClusterDescription]) -> ClusterDescription:
     """Return the description from the node with the newest metadata."""
 
     def knows(description: ClusterDescription) -> tuple[int, int]:
@@ -104,18 +104,18 @@ def newest(views: Mapping[int, ClusterDescription]) -> ClusterDescription:
     return max((view for _, view in sorted(views.items())), key=knows)
 
 
-def _leading(claims: Sequence[_Claim], views: Mapping[int, ClusterDescription]) -> _Claim | None:
+def _choose_leader_claim(claims: Sequence[_Claim], views: Mapping[int, ClusterDescription]) -> _Claim | None:
     """Choose a Raft group's leader from the nodes' reports: the highest-term report in which a node names itself.
 
     If the leader did not respond, the claim of a node that receives its messages counts as well.
     """
     for claim in sorted(claims, key=lambda claim: (-claim.epoch, claim.node)):
-        if claim.leader == claim.node or (claim.leader not in views and _hears(views[claim.node], claim.leader)):
+        if claim.leader == claim.node or (claim.leader not in views and _hears_from(views[claim.node], claim.leader)):
             return claim
     return None
 
 
-def _hears(description: ClusterDescription, node: int) -> bool:
+def _hears_from(description: ClusterDescription, node: int) -> bool:
     """Return whether the cluster description `description` shows that its sender receives messages from `node`.
 
     This is assumed if the sender's release is too old to report its connections.
@@ -123,17 +123,19 @@ def _hears(description: ClusterDescription, node: int) -> bool:
     return description.view is None or any(link.node_id == node and link.heard for link in description.view.links)
 
 
-def _topic(topic: TopicDescription, views: Mapping[int, ClusterDescription]) -> TopicDescription:
+def _merge_topic(topic: TopicDescription, views: Mapping[int, ClusterDescription]) -> TopicDescription:
     by_node = {
         node: {partition.partition: partition for partition in described.partitions}
         for node, description in views.items()
         for described in description.topics
         if described.topic_id == topic.topic_id
     }
-    return replace(topic, partitions=tuple(_partition(described, by_node, views) for described in topic.partitions))
+    return replace(
+        topic, partitions=tuple(_merge_partition(described, by_node, views) for described in topic.partitions)
+    )
 
 
-def _partition(
+def _merge_partition(
     partition: PartitionDescription,
     partitions_by_node: Mapping[int, Mapping[int, PartitionDescription]],
     views: Mapping[int, ClusterDescription],
@@ -148,14 +150,16 @@ def _partition(
         for node, described in descriptions.items()
         if described.leader is not None
     ]
-    leading = _leading(claims, views)
+    leading = _choose_leader_claim(claims, views)
     if leading is None:
         return replace(partition, leader=None, leader_epoch=0, in_sync=())
     in_sync = descriptions[leading.node].in_sync
     return replace(partition, leader=leading.leader, leader_epoch=leading.epoch, in_sync=in_sync)
 
 
-def _node(node: ClusterNodeDescription, led: int, views: Mapping[int, ClusterDescription]) -> ClusterNodeDescription:
+def _merge_node(
+    node: ClusterNodeDescription, led: int, views: Mapping[int, ClusterDescription]
+) -> ClusterNodeDescription:
     """Return a node's description, with the software version and the disk level that the node itself reports."""
     description = views.get(node.info.node_id)
     if description is None:

@@ -36,7 +36,7 @@ def partition(wire: broker_pb2.PartitionInfo) -> PartitionDescription:
 
 
 def topic(wire: broker_pb2.TopicInfo) -> TopicDescription:
-    settings: dict[str, Any] = TOPIC_SETTINGS.given(wire, strict=False)
+    settings: dict[str, Any] = TOPIC_SETTINGS.explicit_values(wire, strict=False)
     return TopicDescription(
         name=wire.name,
         topic_id=wire.topic_id,
@@ -82,8 +82,10 @@ def _view(node_id: int, wire: cluster_pb2.NodeView) -> NodeView:
 
 
 def _missing_rule(wire: rules_pb2.AccessRule) -> MissingRule:
-    resource = _word(rules_pb2.ResourceKind.Name(wire.resource), "RESOURCE_KIND_")
-    allow = tuple(_word(rules_pb2.AccessOperation.Name(operation), "ACCESS_OPERATION_") for operation in wire.allow)
+    resource = _enum_word(rules_pb2.ResourceKind.Name(wire.resource), "RESOURCE_KIND_")
+    allow = tuple(
+        _enum_word(rules_pb2.AccessOperation.Name(operation), "ACCESS_OPERATION_") for operation in wire.allow
+    )
     return MissingRule(wire.user, resource, wire.name, allow)
 
 
@@ -106,7 +108,7 @@ def _cluster_node(wire: cluster_pb2.ClusterNode) -> ClusterNodeDescription:
 
 
 def operation(wire: cluster_pb2.Operation) -> OperationDescription:
-    kind = _word(cluster_pb2.OperationKind.Name(wire.kind), "OPERATION_KIND_")
+    kind = _enum_word(cluster_pb2.OperationKind.Name(wire.kind), "OPERATION_KIND_")
     if wire.replication_factor:
         kind = "change_replication_factor"
     elif kind == "add_node" and not wire.node_id:
@@ -115,12 +117,12 @@ def operation(wire: cluster_pb2.Operation) -> OperationDescription:
         OperationDescription,
         wire,
         kind=kind,
-        state=_word(cluster_pb2.OperationState.Name(wire.state), "OPERATION_STATE_"),
+        state=_enum_word(cluster_pb2.OperationState.Name(wire.state), "OPERATION_STATE_"),
         plan=from_message(OperationPlan, wire.plan) if wire.HasField("plan") else None,
     )
 
 
-def _word(name: str, prefix: str) -> str:
+def _enum_word(name: str, prefix: str) -> str:
     return name.removeprefix(prefix).lower()
 
 

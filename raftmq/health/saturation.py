@@ -11,7 +11,7 @@ ADD_MEMORY = "raise limits.memory_bytes"
 _LISTED_PROTOCOLS = ("grpc", "kafka", "amqp", "sqs")
 
 
-def waits(saturation: Saturation) -> str:
+def format_waits(saturation: Saturation) -> str:
     resources = ((saturation.cpu_wait_ms, "CPU time"), (saturation.memory_wait_ms, "memory"))
     text = "work waits " + " and ".join(f"up to {ms / 1000:.1f} s for {name}" for ms, name in resources if ms)
     if saturation.cpu_wait_ms and not saturation.users:
@@ -19,7 +19,7 @@ def waits(saturation: Saturation) -> str:
     return text
 
 
-def usage(load: UserLoad) -> str:
+def format_usage(load: UserLoad) -> str:
     taken = f"{load.time_share:.0%} of the time and {load.reserved_bytes / 1e6:,.1f} MB"
     if not load.user:
         return f"the node's own work takes {taken}"
@@ -34,9 +34,9 @@ def summary(saturation: Saturation) -> str:
         remedies.insert(0, f"find its connection with '{search}' and close it with 'raftmq connection close ID'")
     if command := quota_command(saturation):
         remedies.insert(0, f"{quota_advice(saturation)} with '{command}' (or --produce-bytes or --fetch-bytes)")
-    users = "; ".join(map(usage, saturation.users))
+    users = "; ".join(map(format_usage, saturation.users))
     sentences = [sentence[0].upper() + sentence[1:] for sentence in (users, ", or ".join(remedies)) if sentence]
-    return ". ".join([waits(saturation), *sentences])
+    return ". ".join([format_waits(saturation), *sentences])
 
 
 def quota_advice(saturation: Saturation) -> str:

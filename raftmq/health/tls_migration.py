@@ -19,7 +19,7 @@ _BOTH = "'allow_plain_text: true' under 'tls'"
 
 
 @frozen
-class Progress:
+class MigrationProgress:
     state: str
     next: str
     back: str = ""
@@ -32,19 +32,19 @@ class Progress:
         return with_commands(f"{self.state}. Next: {self.next}{back}", self.commands)
 
 
-def progress(views: Mapping[int, NodeView]) -> Progress | None:
+def progress(views: Mapping[int, NodeView]) -> MigrationProgress | None:
     """Describe the migration, or return None if all responding nodes are in the same stable state."""
     both = {node for node, view in views.items() if view.accepts_both}
     plain = {node for node, view in views.items() if view.certificate_expires is None} - both
     secured = views.keys() - both - plain
     if plain and secured:
-        state = f"{_nodes(plain)} without TLS and {_nodes(secured)} with TLS only cannot communicate"
-        return Progress(state, f"restart them one at a time with {_BOTH}")
+        state = f"{_format_nodes(plain)} without TLS and {_format_nodes(secured)} with TLS only cannot communicate"
+        return MigrationProgress(state, f"restart them one at a time with {_BOTH}")
     if plain and both:
-        state = f"enabling TLS, step 1 of 2: both TLS and plain text are accepted by {_nodes(both)}"
-        return Progress(state, _restart(plain, f"with {_BOTH}"), _restart(both, "without 'tls'"))
+        state = f"enabling TLS, step 1 of 2: both TLS and plain text are accepted by {_format_nodes(both)}"
+        return MigrationProgress(state, _restart(plain, f"with {_BOTH}"), _restart(both, "without 'tls'"))
     if both and not secured:
-        return _prepared(views)
+        return _remaining_migration_steps(views)
     enforcing = {node for node in secured if views[node].enforces_permissions}
     closed = enforcing or secured
     if plain or closed == views.keys():
@@ -52,37 +52,39 @@ def progress(views: Mapping[int, NodeView]) -> Progress | None:
     if both:
         how = "without 'allow_plain_text'" + " and with 'permissions'" * bool(enforcing)
         back = f"with {_BOTH}" + ", and without 'permissions'" * bool(enforcing)
-        state = f"enabling TLS, step 2 of 2: TLS is required by {_nodes(closed)}"
-        return Progress(state, _restart(views.keys() - closed, how), _restart(closed, back))
-    state = f"permissions are enforced only by {_nodes(closed)}"
-    return Progress(state, _restart(views.keys() - closed, "with 'permissions'"), _restart(closed, "without them"))
+        state = f"enabling TLS, step 2 of 2: TLS is required by {_format_nodes(closed)}"
+        return MigrationProgress(state, _restart(views.keys() - closed, how), _restart(closed, back))
+    state = f"permissions are enforced only by {_format_nodes(closed)}"
+    return MigrationProgress(
+        state, _restart(views.keys() - closed, "with 'permissions'"), _restart(closed, "without them")
+    )
 
 
-def _prepared(views: Mapping[int, NodeView]) -> Progress:
+def _remaining_migration_steps(views: Mapping[int, NodeView]) -> MigrationProgress:
     """Describe what is left to do before plain text can be turned off, once all nodes accept both TLS and plain
     text.
     """
     state = "enabling TLS, step 1 of 2 is done: all nodes accept TLS and plain text"
-    if todo := "; ".join(before_permissions(views)):
-        return Progress(state, todo, commands=commands(missing_rules(views)))
+    if todo := "; ".join(steps_before_acls(views)):
+        return MigrationProgress(state, todo, commands=commands(missing_rules(views)))
     closing = "restart the nodes one at a time without 'allow_plain_text' and with 'permissions'"
-    return Progress(
+    return MigrationProgress(
         state,
         f"no recently seen client would be rejected. Once all your clients have connected, {closing}",
         "restart them without 'tls'",
     )
 
 
-def before_permissions(views: Mapping[int, NodeView]) -> Iterator[str]:
+def steps_before_acls(views: Mapping[int, NodeView]) -> Iterator[str]:
     """Yield the remaining steps before ACLs can be enforced: the certificates, logins and rules that clients lack.
 
     `commands` generates the commands that add the rules.
     """
     plain = {host for view in views.values() for host in view.plain_text_clients}
     if plain:
-        yield f"certificates for the clients that used plain text within the last hour, from {_named(plain)}"
+        yield f"certificates for the clients that used plain text within the last hour, from {_format_hosts(plain)}"
     if nameless := {host for view in views.values() for host in view.nameless_clients} - plain:
-        yield f"a certificate or a login for the unauthenticated clients, from {_named(nameless)}"
+        yield f"a certificate or a login for the unauthenticated clients, from {_format_hosts(nameless)}"
     if missing_rules(views):
         yield "ACLs for the requests that 'permissions' would deny"
 
@@ -116,13 +118,13 @@ def with_commands(text: str, lines: Collection[str]) -> str:
 
 
 def _restart(nodes: Collection[int], how: str) -> str:
-    return f"restart {_nodes(nodes)}{', one at a time,' * (len(nodes) > 1)} {how}"
+    return f"restart {_format_nodes(nodes)}{', one at a time,' * (len(nodes) > 1)} {how}"
 
 
-def _named(hosts: Collection[str]) -> str:
+def _format_hosts(hosts: Collection[str]) -> str:
     more = len(hosts) - HOSTS_NAMED
     return ", ".join(sorted(hosts)[:HOSTS_NAMED]) + (f" and {more} more" if more > 0 else "")
 
 
-def _nodes(nodes: Collection[int]) -> str:
+def _format_nodes(nodes: Collection[int]) -> str:
     return f"node{'' if len(nodes) == 1 else 's'} {', '.join(map(str, sorted(nodes)))}"

@@ -10,12 +10,12 @@ from raftmq.client.retry import may_retry_read, may_retry_write
 from raftmq.common import rpc_methods
 from raftmq.common.auth.acl_rules import ANY_NAME, BASIC_RESOURCES, Resource
 from raftmq.common.rpc import Method
-from raftmq.mirror.positions import Bounds, Commit, Partition
+from raftmq.mirror.positions import Bounds, CommittedOffset, Partition
 from raftmq.mirror.rpc_helpers import TIMEOUT_MS
 from raftmq.v1 import access_pb2, broker_pb2, groups_pb2, rules_pb2
 
 
-class Connection:
+class MirrorConnection:
     """Sends API messages through a connected client, which finds the nodes and retries.
 
     A mirror needs whole batches, gaps and topic ids, all of which the client's own methods hide.
@@ -51,7 +51,7 @@ class Connection:
         """Return the name of the caller's user, or "" if it is anonymous."""
         return (await self.read(rpc_methods.WHO_AM_I, access_pb2.WhoAmIRequest())).user
 
-    async def hidden_from(self, user: str) -> set[Resource]:
+    async def hidden_resource_kinds(self, user: str) -> set[Resource]:
         """Return the kinds of resources whose lists may be incomplete, because `user` may not describe them all."""
         listed = await self.read(rpc_methods.LIST_RULES, rules_pb2.ListRulesRequest(user=user))
         if not listed.are_enforced or user in listed.administrators:
@@ -77,11 +77,11 @@ class Connection:
         request.max_wait.FromMilliseconds(wait_ms)
         return await self.to_leader(topic, partition, rpc_methods.FETCH, request, wait_ms)
 
-    async def committed(self, group: str) -> dict[Partition, Commit]:
+    async def committed_offsets(self, group: str) -> dict[Partition, CommittedOffset]:
         """Return the committed offsets of a consumer group, without those of open transactions."""
         request = groups_pb2.FetchOffsetsRequest(group=group, despite_transactions=True)
         fetched = await self.read(rpc_methods.FETCH_OFFSETS, request)
         return {
-            (committed.topic, committed.partition): Commit(committed.offset, committed.metadata)
+            (committed.topic, committed.partition): CommittedOffset(committed.offset, committed.metadata)
             for committed in fetched.offsets
         }

@@ -33,7 +33,7 @@ class Selection:
         return set(map(prefix_of, self.topics))
 
     @cached_property
-    def in_use(self) -> set[str]:
+    def writable_prefixes(self) -> set[str]:
         """The prefixes of the virtual hosts of `writable`."""
         return set(map(prefix_of, self.writable))
 

@@ -12,7 +12,7 @@ from raftmq.common.virtual_hosts import local_name, prefix_of, sibling_name
 from raftmq.core.metadata.cross_protocol_queues import AMQP, DELAYED_MESSAGES
 from raftmq.errors import NotFound, PermissionDenied, RaftmqError, Unimplemented, UnknownBinding
 from raftmq.mirror import state_catalog
-from raftmq.mirror.connection import Connection
+from raftmq.mirror.connection import MirrorConnection
 from raftmq.mirror.definition_scope import Exported, Scope, Selection
 from raftmq.mirror.definitions import Definition, VirtualHosts
 from raftmq.mirror.findings import Finding, Kind
@@ -60,11 +60,11 @@ class DefinitionSync:
     - It never changes its own user, or the ACLs of that user.
     """
 
-    def __init__(self, source: Connection, destination: Connection, included: Collection[str]) -> None:
+    def __init__(self, source: MirrorConnection, destination: MirrorConnection, included: Collection[str]) -> None:
         self._source = source
         self._destination = destination
         self._definitions = state_catalog.copied_definitions(included)
-        self._seen: set[Key] = set()
+        self._seen_in_source: set[Key] = set()
         """The items of the destination that the source has had."""
         self._pending: set[Key] = set()
         """The items that differed in the previous pass."""
@@ -72,9 +72,9 @@ class DefinitionSync:
     async def read_destination(self) -> Snapshot:
         return await self._read(self._destination)
 
-    async def _read(self, cluster: Connection) -> Snapshot:
+    async def _read(self, cluster: MirrorConnection) -> Snapshot:
         user = await cluster.user()
-        snapshot = Snapshot({}, {}, user, await cluster.hidden_from(user))
+        snapshot = Snapshot({}, {}, user, await cluster.hidden_resource_kinds(user))
         for definition in self._definitions:
             try:
                 snapshot.items[definition.kind] = await definition.export(cluster)
@@ -102,7 +102,7 @@ class DefinitionSync:
         """Apply the source's definitions, and return what still differs. `present` must be older than `selection`."""
         source = await self._read(self._source)
         scope = Scope(selection, source.items)
-        findings = _unknown(source, selection) + _omitted(source, scope)
+        findings = _unreadable_kind_findings(source, selection) + _omitted_binding_findings(source, scope)
         findings += await self._delayed_messages(source, scope, selection)
         seen = set[Key]()
         pending = set[Key]()
@@ -123,7 +123,7 @@ class DefinitionSync:
                     findings.append(Finding(kind, f"they cannot be read in this cluster: {present.errors[kind]}"))
                 continue
             seen |= {(kind, item_key) for item_key in wanted} | {
-                (kind, item_key) for item_key in existing if (kind, item_key) in self._seen
+                (kind, item_key) for item_key in existing if (kind, item_key) in self._seen_in_source
             }
             changes = [
                 _Change(item_key, item, existing.get(item_key))
@@ -138,7 +138,7 @@ class DefinitionSync:
                 ]
             pending |= {(kind, change.identity) for change in changes}
             findings += await self._change_all(definition, changes, source, selection)
-        self._seen = seen
+        self._seen_in_source = seen
         self._pending = pending
         return findings
 
@@ -194,7 +194,7 @@ class DefinitionSync:
     ) -> str:
         """Make a change if that is safe. Return how the item may still differ, or "" if it does not."""
         kind, (identity, wanted, present) = definition.kind, change
-        is_in_use = definition.prefix(present if wanted is None else wanted) in selection.in_use
+        is_in_use = definition.prefix(present if wanted is None else wanted) in selection.writable_prefixes
         was_pending = (kind, identity) in self._pending
         if wanted is not None:
             if is_in_use and (present is not None or kind is Kind.POLICIES):
@@ -203,7 +203,7 @@ class DefinitionSync:
                 return "differs from the source's"  # An answer from a node that lags must not cost its bindings.
             await definition.apply(self._destination, wanted, present)
             return "differs from the source's" if present is not None or was_pending else ""
-        was_seen = (kind, identity) in self._seen
+        was_seen = (kind, identity) in self._seen_in_source
         leads_to_copy = kind is Kind.BINDINGS and bool(present.binding.topic)
         if not (was_seen or (leads_to_copy and present.exchange in source.items.get(Kind.EXCHANGES, ()))):
             is_surplus = _is_surplus(definition, present, selection)
@@ -228,7 +228,9 @@ def _is_surplus(definition: Definition[Any], item: Any, selection: Selection) ->
         return False  # every cluster has the built-in exchanges, and stores them when they are first used
     prefix = definition.prefix(item)
     return (
-        prefix is None or prefix in selection.prefixes or (selection.is_everything and prefix not in selection.in_use)
+        prefix is None
+        or prefix in selection.prefixes
+        or (selection.is_everything and prefix not in selection.writable_prefixes)
     )
 
 
@@ -236,7 +238,7 @@ def _is_about(user: str, kind: Kind, item: Any) -> bool:
     return bool((kind is Kind.USERS and item.name == user) or (kind is Kind.ACLS and item.user == user))
 
 
-def _unknown(source: Snapshot, selection: Selection) -> list[Finding]:
+def _unreadable_kind_findings(source: Snapshot, selection: Selection) -> list[Finding]:
     """Report the kinds that the mirror may not read in the source.
 
     If no topic belongs to an AMQP or SQS queue, the mirror's user need not read exchanges and policies, so that is only
@@ -259,7 +261,7 @@ def _unknown(source: Snapshot, selection: Selection) -> list[Finding]:
     ]
 
 
-def _omitted(source: Snapshot, scope: Scope) -> list[Finding]:
+def _omitted_binding_findings(source: Snapshot, scope: Scope) -> list[Finding]:
     """Name the copied exchanges that route to more in the source than this mirror copies."""
     names = {item.exchange for item in source.items.get(Kind.BINDINGS, {}).values() if scope.omits(item)}
     return [

@@ -15,7 +15,7 @@ from raftmq.common import rpc_methods
 from raftmq.common.virtual_hosts import VirtualHost, prefix_of
 from raftmq.core.metadata.policy_definitions import CLASSIC
 from raftmq.errors import NotFound, PreconditionFailed, Unimplemented
-from raftmq.mirror.connection import Connection
+from raftmq.mirror.connection import MirrorConnection
 from raftmq.mirror.findings import Kind
 from raftmq.v1 import access_pb2, admin_pb2, exchanges_pb2, rules_pb2
 
@@ -28,15 +28,15 @@ class Definition(ABC, Generic[Item]):
     kind: Kind
 
     @abstractmethod
-    async def export(self, cluster: Connection) -> dict[Hashable, Item]:
+    async def export(self, cluster: MirrorConnection) -> dict[Hashable, Item]:
         """Return the items that the caller may see, by their identity."""
 
     @abstractmethod
-    async def apply(self, cluster: Connection, item: Item, present: Item | None) -> None:
+    async def apply(self, cluster: MirrorConnection, item: Item, present: Item | None) -> None:
         """Create `item`, or make the item `present` equal to it."""
 
     @abstractmethod
-    async def remove(self, cluster: Connection, item: Item) -> None: ...
+    async def remove(self, cluster: MirrorConnection, item: Item) -> None: ...
 
     @abstractmethod
     def title(self, item: Item) -> str: ...
@@ -49,7 +49,7 @@ class Definition(ABC, Generic[Item]):
 class VirtualHosts(Definition[admin_pb2.VirtualHost]):
     kind = Kind.VIRTUAL_HOSTS
 
-    async def export(self, cluster: Connection) -> dict[Hashable, admin_pb2.VirtualHost]:
+    async def export(self, cluster: MirrorConnection) -> dict[Hashable, admin_pb2.VirtualHost]:
         listed = await cluster.read(rpc_methods.LIST_VIRTUAL_HOSTS, admin_pb2.ListVirtualHostsRequest())
         for vhost in listed.virtual_hosts:
             vhost.topics = vhost.exchanges = 0
@@ -57,7 +57,7 @@ class VirtualHosts(Definition[admin_pb2.VirtualHost]):
         return {vhost.name: vhost for vhost in listed.virtual_hosts}
 
     async def apply(
-        self, cluster: Connection, item: admin_pb2.VirtualHost, present: admin_pb2.VirtualHost | None
+        self, cluster: MirrorConnection, item: admin_pb2.VirtualHost, present: admin_pb2.VirtualHost | None
     ) -> None:
         if present is None:
             request = admin_pb2.CreateVirtualHostRequest(name=item.name)
@@ -66,7 +66,7 @@ class VirtualHosts(Definition[admin_pb2.VirtualHost]):
             altered = admin_pb2.AlterVirtualHostRequest(name=item.name, default_queue_type=item.default_queue_type)
             await cluster.write(rpc_methods.ALTER_VIRTUAL_HOST, altered)
 
-    async def remove(self, cluster: Connection, item: admin_pb2.VirtualHost) -> None:
+    async def remove(self, cluster: MirrorConnection, item: admin_pb2.VirtualHost) -> None:
         request = admin_pb2.DeleteVirtualHostRequest(name=item.name)  # not forced, so it keeps the copies of its topics
         await cluster.write(rpc_methods.DELETE_VIRTUAL_HOST, request)
 
@@ -80,13 +80,13 @@ class VirtualHosts(Definition[admin_pb2.VirtualHost]):
 class Exchanges(Definition[exchanges_pb2.ExchangeInfo]):
     kind = Kind.EXCHANGES
 
-    async def export(self, cluster: Connection) -> dict[Hashable, exchanges_pb2.ExchangeInfo]:
+    async def export(self, cluster: MirrorConnection) -> dict[Hashable, exchanges_pb2.ExchangeInfo]:
         request = exchanges_pb2.ListExchangesRequest(brief=True)
         listed = await cluster.read(rpc_methods.LIST_EXCHANGES, request)
         return {exchange.name: exchange for exchange in listed.exchanges}
 
     async def apply(
-        self, cluster: Connection, item: exchanges_pb2.ExchangeInfo, present: exchanges_pb2.ExchangeInfo | None
+        self, cluster: MirrorConnection, item: exchanges_pb2.ExchangeInfo, present: exchanges_pb2.ExchangeInfo | None
     ) -> None:
         request = exchanges_pb2.DeclareExchangeRequest(
             name=item.name, kind=item.kind, alternate_exchange=item.alternate_exchange, label=item.label, brief=True
@@ -98,7 +98,7 @@ class Exchanges(Definition[exchanges_pb2.ExchangeInfo]):
                 await self.remove(cluster, present)
         await cluster.write(rpc_methods.DECLARE_EXCHANGE, request)
 
-    async def remove(self, cluster: Connection, item: exchanges_pb2.ExchangeInfo) -> None:
+    async def remove(self, cluster: MirrorConnection, item: exchanges_pb2.ExchangeInfo) -> None:
         request = exchanges_pb2.DeleteExchangeRequest(name=item.name, force=True)
         await cluster.write(rpc_methods.DELETE_EXCHANGE, request)
 
@@ -114,7 +114,7 @@ class Bindings(Definition[exchanges_pb2.BindRequest]):
 
     kind = Kind.BINDINGS
 
-    async def export(self, cluster: Connection) -> dict[Hashable, exchanges_pb2.BindRequest]:
+    async def export(self, cluster: MirrorConnection) -> dict[Hashable, exchanges_pb2.BindRequest]:
         listed = await cluster.read(rpc_methods.LIST_EXCHANGES, exchanges_pb2.ListExchangesRequest())
         requests: dict[Hashable, exchanges_pb2.BindRequest] = {}
         for exchange in listed.exchanges:
@@ -125,11 +125,11 @@ class Bindings(Definition[exchanges_pb2.BindRequest]):
         return requests
 
     async def apply(
-        self, cluster: Connection, item: exchanges_pb2.BindRequest, present: exchanges_pb2.BindRequest | None
+        self, cluster: MirrorConnection, item: exchanges_pb2.BindRequest, present: exchanges_pb2.BindRequest | None
     ) -> None:
         await cluster.write(rpc_methods.BIND, item)
 
-    async def remove(self, cluster: Connection, item: exchanges_pb2.BindRequest) -> None:
+    async def remove(self, cluster: MirrorConnection, item: exchanges_pb2.BindRequest) -> None:
         request = exchanges_pb2.UnbindRequest(exchange=item.exchange, binding=item.binding, brief=True)
         await cluster.write(rpc_methods.UNBIND, request)
 
@@ -144,14 +144,14 @@ class Bindings(Definition[exchanges_pb2.BindRequest]):
 class Policies(Definition[admin_pb2.Policy]):
     kind = Kind.POLICIES
 
-    async def export(self, cluster: Connection) -> dict[Hashable, admin_pb2.Policy]:
+    async def export(self, cluster: MirrorConnection) -> dict[Hashable, admin_pb2.Policy]:
         listed = await cluster.read(rpc_methods.LIST_POLICIES, admin_pb2.ListPoliciesRequest())
         return {(self.prefix(policy), policy.name, policy.is_operator): policy for policy in listed.policies}
 
-    async def apply(self, cluster: Connection, item: admin_pb2.Policy, present: admin_pb2.Policy | None) -> None:
+    async def apply(self, cluster: MirrorConnection, item: admin_pb2.Policy, present: admin_pb2.Policy | None) -> None:
         await cluster.write(rpc_methods.SET_POLICY, admin_pb2.SetPolicyRequest(policy=item))
 
-    async def remove(self, cluster: Connection, item: admin_pb2.Policy) -> None:
+    async def remove(self, cluster: MirrorConnection, item: admin_pb2.Policy) -> None:
         request = admin_pb2.DeletePolicyRequest(vhost=item.vhost, name=item.name, is_operator=item.is_operator)
         await cluster.write(rpc_methods.DELETE_POLICY, request)
 
@@ -168,7 +168,7 @@ class Users(Definition[access_pb2.User]):
 
     kind = Kind.USERS
 
-    async def export(self, cluster: Connection) -> dict[Hashable, access_pb2.User]:
+    async def export(self, cluster: MirrorConnection) -> dict[Hashable, access_pb2.User]:
         request = access_pb2.ListUsersRequest(include_verifiers=True)
         listed = await cluster.read(rpc_methods.LIST_USERS, request)
         if listed.users and not listed.has_verifiers:
@@ -177,7 +177,7 @@ class Users(Definition[access_pb2.User]):
             user.verifiers.sort(key=lambda verifier: verifier.mechanism)
         return {user.name: user for user in listed.users if user.verifiers}
 
-    async def apply(self, cluster: Connection, item: access_pb2.User, present: access_pb2.User | None) -> None:
+    async def apply(self, cluster: MirrorConnection, item: access_pb2.User, present: access_pb2.User | None) -> None:
         if len(item.verifiers) == len(item.scram_credentials):
             kept = {verifier.mechanism for verifier in item.verifiers}
             dropped = [
@@ -193,7 +193,7 @@ class Users(Definition[access_pb2.User]):
             request = access_pb2.SetUserRequest(name=item.name, verifiers=item.verifiers, replace=present is not None)
             await cluster.write(rpc_methods.SET_USER, request)
 
-    async def remove(self, cluster: Connection, item: access_pb2.User) -> None:
+    async def remove(self, cluster: MirrorConnection, item: access_pb2.User) -> None:
         await cluster.write(rpc_methods.DELETE_USER, access_pb2.DeleteUserRequest(name=item.name))
 
     def title(self, item: access_pb2.User) -> str:
@@ -207,7 +207,7 @@ class AccessKeys(Definition[access_pb2.AccessKey]):
 
     kind = Kind.ACCESS_KEYS
 
-    async def export(self, cluster: Connection) -> dict[Hashable, access_pb2.AccessKey]:
+    async def export(self, cluster: MirrorConnection) -> dict[Hashable, access_pb2.AccessKey]:
         listed = await cluster.read(rpc_methods.LIST_ACCESS_KEYS, access_pb2.ListAccessKeysRequest())
         for key in listed.keys:
             if not key.seed_fingerprint:
@@ -216,7 +216,7 @@ class AccessKeys(Definition[access_pb2.AccessKey]):
         return {key.key_id: key for key in listed.keys}
 
     async def apply(
-        self, cluster: Connection, item: access_pb2.AccessKey, present: access_pb2.AccessKey | None
+        self, cluster: MirrorConnection, item: access_pb2.AccessKey, present: access_pb2.AccessKey | None
     ) -> None:
         if present is None:
             await cluster.write(rpc_methods.CREATE_ACCESS_KEY, access_pb2.CreateAccessKeyRequest(copy=item))
@@ -225,7 +225,7 @@ class AccessKeys(Definition[access_pb2.AccessKey]):
                 "this cluster lacks its seed: append the source's certs/access.seed to that file on all nodes here"
             )
 
-    async def remove(self, cluster: Connection, item: access_pb2.AccessKey) -> None:
+    async def remove(self, cluster: MirrorConnection, item: access_pb2.AccessKey) -> None:
         request = access_pb2.DeleteAccessKeyRequest(key_id=item.key_id)
         with suppress(NotFound):  # it was deleted with its user
             await cluster.write(rpc_methods.DELETE_ACCESS_KEY, request)
@@ -237,13 +237,13 @@ class AccessKeys(Definition[access_pb2.AccessKey]):
 class Acls(Definition[rules_pb2.AccessRule]):
     kind = Kind.ACLS
 
-    async def export(self, cluster: Connection) -> dict[Hashable, rules_pb2.AccessRule]:
+    async def export(self, cluster: MirrorConnection) -> dict[Hashable, rules_pb2.AccessRule]:
         request = rules_pb2.ListRulesRequest(include_bindings=True)
         listed = await cluster.read(rpc_methods.LIST_RULES, request)
         return {(rule.user, rule.resource, rule.name): rule for rule in listed.rules}
 
     async def apply(
-        self, cluster: Connection, item: rules_pb2.AccessRule, present: rules_pb2.AccessRule | None
+        self, cluster: MirrorConnection, item: rules_pb2.AccessRule, present: rules_pb2.AccessRule | None
     ) -> None:
         await cluster.write(rpc_methods.ADD_RULES, rules_pb2.AddRulesRequest(rules=[item]))
         if present is not None:
@@ -253,7 +253,7 @@ class Acls(Definition[rules_pb2.AccessRule]):
             if surplus.allow or surplus.deny:
                 await self.remove(cluster, surplus)
 
-    async def remove(self, cluster: Connection, item: rules_pb2.AccessRule) -> None:
+    async def remove(self, cluster: MirrorConnection, item: rules_pb2.AccessRule) -> None:
         await cluster.write(rpc_methods.REMOVE_RULES, rules_pb2.RemoveRulesRequest(rules=[item]))
 
     def title(self, item: rules_pb2.AccessRule) -> str:
@@ -264,14 +264,14 @@ class Acls(Definition[rules_pb2.AccessRule]):
 class Quotas(Definition[admin_pb2.Quota]):
     kind = Kind.QUOTAS
 
-    async def export(self, cluster: Connection) -> dict[Hashable, admin_pb2.Quota]:
+    async def export(self, cluster: MirrorConnection) -> dict[Hashable, admin_pb2.Quota]:
         listed = await cluster.read(rpc_methods.LIST_QUOTAS, admin_pb2.ListQuotasRequest())
         return {quota.client_id: quota for quota in listed.quotas}
 
-    async def apply(self, cluster: Connection, item: admin_pb2.Quota, present: admin_pb2.Quota | None) -> None:
+    async def apply(self, cluster: MirrorConnection, item: admin_pb2.Quota, present: admin_pb2.Quota | None) -> None:
         await cluster.write(rpc_methods.SET_QUOTA, admin_pb2.SetQuotaRequest(quota=item))
 
-    async def remove(self, cluster: Connection, item: admin_pb2.Quota) -> None:
+    async def remove(self, cluster: MirrorConnection, item: admin_pb2.Quota) -> None:
         await cluster.write(rpc_methods.DELETE_QUOTA, admin_pb2.DeleteQuotaRequest(client_id=item.client_id))
 
     def title(self, item: admin_pb2.Quota) -> str:

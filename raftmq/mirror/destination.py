@@ -12,7 +12,7 @@ from raftmq.core.records.mirrored_batch import record_offsets
 from raftmq.errors import OffsetOutOfRange
 from raftmq.health.types import TopicDescription
 from raftmq.mirror.batch_builder import BATCH_BYTES, Append
-from raftmq.mirror.connection import Connection
+from raftmq.mirror.connection import MirrorConnection
 from raftmq.mirror.positions import Bounds
 from raftmq.mirror.source import MirrorError, SourceTopic
 from raftmq.settings import TOPIC_SETTINGS
@@ -27,7 +27,7 @@ class LastRecord(NamedTuple):
     append_time_ms: int
 
 
-class Destination(Connection):
+class Destination(MirrorConnection):
     """Creates, fills and promotes mirrored topics. Writes name the topic's id, so none reaches a recreated topic."""
 
     async def create(self, source: SourceTopic, replication_factor: int) -> None:

@@ -26,12 +26,12 @@ from raftmq.client.client import Client
 from raftmq.common import grpc_status, rpc_methods
 from raftmq.core.metadata.mirror_demotion import PENDING
 from raftmq.errors import GroupNotEmpty, UnknownGroup
-from raftmq.mirror.connection import Connection
+from raftmq.mirror.connection import MirrorConnection
 from raftmq.mirror.definitions import Bindings
 from raftmq.mirror.positions import Bounds
 from raftmq.mirror.raftmq_source import RaftmqSource
-from raftmq.mirror.record_comparison import TopicReader, Unmatched, unmatched_records
-from raftmq.mirror.source import MirrorError, Source, SourceGroup, SourceTopic
+from raftmq.mirror.record_comparison import TopicReader, UnmatchedRecord, unmatched_records
+from raftmq.mirror.source import MirrorError, MirrorSource, SourceGroup, SourceTopic
 from raftmq.v1 import exchanges_pb2, groups_pb2, mirrors_pb2
 
 TAIL_OFFSETS = 100
@@ -41,7 +41,7 @@ TAIL_OFFSETS = 100
 class Archive(Protocol):
     """Stores what only the old cluster has. It must be durable when a method returns."""
 
-    async def save_records(self, topic: str, records: AsyncIterator[Unmatched]) -> None: ...
+    async def save_records(self, topic: str, records: AsyncIterator[UnmatchedRecord]) -> None: ...
 
     def save_bindings(self, topic: str, bindings: Sequence[exchanges_pb2.BindRequest]) -> None: ...
 
@@ -58,7 +58,7 @@ class Descent:
 
 
 @dataclass
-class Plan:
+class FailbackPlan:
     topics: list[Descent] = field(default_factory=list)
     finished: list[str] = field(default_factory=list)
     """The topics that already mirror the new cluster."""
@@ -68,7 +68,7 @@ class Plan:
 
 
 @dataclass(frozen=True)
-class Prepared:
+class PreparedTopic:
     """A read-only topic whose own records have been saved."""
 
     descent: Descent
@@ -81,19 +81,19 @@ class Prepared:
 class Failback:
     """Fails topics back from the raftmq cluster `new` to the cluster of `client`."""
 
-    def __init__(self, new: Source, client: Client, archive: Archive) -> None:
+    def __init__(self, new: MirrorSource, client: Client, archive: Archive) -> None:
         assert new.cluster is not None, "only a raftmq cluster records its promotions"
         self._new = new
         self._new_cluster = new.cluster
         self._old = RaftmqSource(client)
-        self._old_cluster = Connection(client)
+        self._old_cluster = MirrorConnection(client)
         self._archive = archive
         self._groups: list[SourceGroup] = []
         self._own_bindings: list[exchanges_pb2.BindRequest] = []
 
-    async def plan(self, is_selected: Callable[[str], bool]) -> Plan:
+    async def plan(self, is_selected: Callable[[str], bool]) -> FailbackPlan:
         """Find the topics to fail back, without changing anything."""
-        plan = Plan()
+        plan = FailbackPlan()
         copies = {topic.name: topic for topic in await self._new.topics(is_selected)}
         for old in sorted(await self._old.topics(is_selected), key=lambda topic: topic.name):
             if (new := copies.get(old.name)) is None:
@@ -103,7 +103,7 @@ class Failback:
             new_lineage = await _lineage(self._new_cluster, new)
             if old_lineage.mirror_source == new.identity:
                 plan.finished.append(old.name)
-            elif objection := _objection(old, old_lineage, new, new_lineage):
+            elif objection := _failback_problem(old, old_lineage, new, new_lineage):
                 plan.refused[old.name] = objection
             else:
                 epoch = (
@@ -112,7 +112,7 @@ class Failback:
                 plan.topics.append(Descent(old, new, new_lineage.promoted_at, epoch))
         return plan
 
-    async def prepare(self, topics: Sequence[Descent]) -> list[Prepared]:
+    async def prepare(self, topics: Sequence[Descent]) -> list[PreparedTopic]:
         """Make the topics read-only, compare them, and save what only they have. This deletes nothing."""
         for descent in topics:
             await self._demote(descent, PENDING + descent.new.identity)
@@ -128,11 +128,11 @@ class Failback:
             old = current.get(descent.old.name)
             lineage = await _lineage(self._old_cluster, descent.old)
             if old is None or (old.topic_id, old.partitions) != (lineage.topic_id, lineage.partitions):
-                raise _changed(descent.old)
+                raise _topic_changed_error(descent.old)
             prepared.append(await self._prepare(Descent(old, descent.new, descent.promoted_at, descent.epoch)))
         return prepared
 
-    async def finish(self, prepared: Prepared) -> None:
+    async def finish(self, prepared: PreparedTopic) -> None:
         """Let a mirror copy to the topic. If it needs a full copy, this deletes its records."""
         descent = prepared.descent
         old = descent.old
@@ -163,14 +163,14 @@ class Failback:
 
     # -- comparing ---------------------------------------------------------------------------------------------------
 
-    async def _prepare(self, descent: Descent) -> Prepared:
+    async def _prepare(self, descent: Descent) -> PreparedTopic:
         old = descent.old
         new = descent.new
         old_bounds = await self._old.bounds(old, range(old.partitions))
         queues = await self._new.queue_positions(new)
         new_bounds = await self._new.bounds(new, range(new.partitions))
         if (len(old_bounds), len(new_bounds)) != (old.partitions, new.partitions):
-            raise _changed(old)
+            raise _topic_changed_error(old)
         shared_ends = dict.fromkeys(old_bounds, 0)
         shared_ends |= {
             at: min(end, new_bounds[at].end) for at, end in enumerate(descent.promoted_at) if at in new_bounds
@@ -181,7 +181,7 @@ class Failback:
             for group, position in queues.get(number, {}).items()
         }
 
-        async def unmatched(offsets: Callable[[int], range]) -> AsyncGenerator[Unmatched, None]:
+        async def find_unmatched(offsets: Callable[[int], range]) -> AsyncGenerator[UnmatchedRecord, None]:
             readers = TopicReader(self._old, old), TopicReader(self._new, new)
             for number in sorted(old_bounds):
                 async with aclosing(
@@ -203,20 +203,20 @@ class Failback:
             reason = "it has offsets that were not copied before the promotion"
         elif self._lacks_messages(old, old_bounds, new_bounds, positions):
             reason = "it has removed messages that groups in the new cluster have not finished"
-        elif [record async for record in unmatched(tail) if record.has_diverged or not new.is_compacted]:
+        elif [record async for record in find_unmatched(tail) if record.has_diverged or not new.is_compacted]:
             reason = "its last records differ from those in the new cluster"
 
-        def endangered(number: int) -> range:
+        def endangered_offsets(number: int) -> range:
             """A mirror deletes what its source has deleted, and a seek drops the messages that are outside the log."""
             start, end = old_bounds[number]
             return range(end if reason else min(end, max(start, new_bounds[number].start)))
 
-        async with aclosing(unmatched(endangered)) as records:
+        async with aclosing(find_unmatched(endangered_offsets)) as records:
             await self._archive.save_records(old.name, records)
         self._archive.save_bindings(
             old.name, [request for request in self._own_bindings if request.binding.topic == old.name]
         )
-        return Prepared(descent, reason, {key: at for key, at in positions.items() if key[0] in old.queue_groups})
+        return PreparedTopic(descent, reason, {key: at for key, at in positions.items() if key[0] in old.queue_groups})
 
     def _lacks_messages(
         self,
@@ -245,7 +245,7 @@ class Failback:
         for group in self._groups:
             wanted = {key: commit for key, commit in group.commits.items() if key[0] == old.name}
             try:
-                present = await self._old_cluster.committed(group.name) if wanted else {}
+                present = await self._old_cluster.committed_offsets(group.name) if wanted else {}
             except UnknownGroup:
                 continue
             offsets = [
@@ -269,19 +269,19 @@ class Failback:
                 raise grpc_status.from_message(response.refused[0].error)
 
 
-async def _lineage(cluster: Connection, topic: SourceTopic) -> mirrors_pb2.DescribeLineageResponse:
+async def _lineage(cluster: MirrorConnection, topic: SourceTopic) -> mirrors_pb2.DescribeLineageResponse:
     request = mirrors_pb2.DescribeLineageRequest(topic=topic.name)
     lineage = await cluster.read(rpc_methods.DESCRIBE_LINEAGE, request)
     if lineage.topic_id != topic.topic_id:
-        raise _changed(topic)
+        raise _topic_changed_error(topic)
     return lineage
 
 
-def _changed(topic: SourceTopic) -> MirrorError:
+def _topic_changed_error(topic: SourceTopic) -> MirrorError:
     return MirrorError(f"topic {topic.name} was recreated or got new partitions meanwhile", "run the command again")
 
 
-def _objection(
+def _failback_problem(
     old: SourceTopic,
     old_lineage: mirrors_pb2.DescribeLineageResponse,
     new: SourceTopic,

@@ -95,7 +95,7 @@ class KafkaReader:
 
     async def expect_same_topic(self, topic: SourceTopic) -> None:
         """Raise UnknownTopic if `topic` has been deleted or recreated."""
-        if error := _replaced(topic, await self._identities([topic.name])):
+        if error := _topic_replaced_error(topic, await self._identities([topic.name])):
             raise error
 
     async def read(self, topic: SourceTopic, partition: int, offset: int) -> AsyncGenerator[Slice, None]:
@@ -143,7 +143,7 @@ class KafkaReader:
         """
         identities = await self._identities({stream.topic.name for stream in polled}) if polled else {}
         for stream, (source_slice, error) in polled.items():
-            stream.error = _replaced(stream.topic, identities)
+            stream.error = _topic_replaced_error(stream.topic, identities)
             if stream.error is None:
                 stream.error = error
                 stream.size += sum(map(len, source_slice.records)) + RECORD_BYTES * len(source_slice.records)
@@ -171,16 +171,18 @@ class KafkaReader:
         # Without a timeout, this takes only what has been prefetched, which the configuration limits in bytes.
         for message in (first, *self._consumer.consume(POLL_RECORDS, 0)):
             by_partition.setdefault((message.topic(), message.partition()), []).append(message)
-        return {streams[key]: _slice(key, messages) for key, messages in by_partition.items() if key in streams}
+        return {
+            streams[key]: _convert_messages(key, messages) for key, messages in by_partition.items() if key in streams
+        }
 
 
-def _replaced(topic: SourceTopic, identities: Mapping[str, str]) -> UnknownTopic | None:
+def _topic_replaced_error(topic: SourceTopic, identities: Mapping[str, str]) -> UnknownTopic | None:
     if identities.get(topic.name) == topic.identity:
         return None
     return UnknownTopic(f"topic {topic.name} was deleted in the source")
 
 
-def _slice(partition: Partition, messages: list[Any]) -> tuple[Slice, Exception | None]:
+def _convert_messages(partition: Partition, messages: list[Any]) -> tuple[Slice, Exception | None]:
     """Convert the Kafka messages of one partition to raftmq records, up to the first error. Return the records and that
     error, if any.
     """

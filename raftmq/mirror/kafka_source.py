@@ -20,7 +20,7 @@ from raftmq.common.settings_schema import Value
 from raftmq.errors import InvalidArgument, Unavailable
 from raftmq.mirror.findings import Finding, Kind
 from raftmq.mirror.kafka_reader import KafkaReader, translate
-from raftmq.mirror.positions import Bounds, Commit, QueuePosition
+from raftmq.mirror.positions import Bounds, CommittedOffset, QueuePosition
 from raftmq.mirror.rpc_helpers import TIMEOUT_MS, for_each
 from raftmq.mirror.source import MirrorError, Slice, SourceGroup, SourceTopic, Warn
 from raftmq.protocols.kafka.admin import topic_configs
@@ -183,7 +183,7 @@ class KafkaSource:
                 sorted({partition.error.str() for partition in committed if partition.error is not None})
             )
             commits = {
-                (partition.topic, partition.partition): Commit(partition.offset, "")
+                (partition.topic, partition.partition): CommittedOffset(partition.offset, "")
                 for partition in committed
                 if partition.error is None and partition.offset >= 0
             }

@@ -20,9 +20,9 @@ from raftmq.errors import (
 )
 from raftmq.mirror.destination import Destination
 from raftmq.mirror.findings import Finding, Kind
-from raftmq.mirror.positions import Commit, Partition
+from raftmq.mirror.positions import CommittedOffset, Partition
 from raftmq.mirror.rpc_helpers import for_each, is_transient
-from raftmq.mirror.source import Source, SourceGroup, Warn
+from raftmq.mirror.source import MirrorSource, SourceGroup, Warn
 from raftmq.v1 import groups_pb2
 
 COMMITS_MAX = 500
@@ -35,8 +35,8 @@ class _Changes(NamedTuple):
     others.
     """
 
-    forward: dict[Partition, Commit]
-    backward: dict[Partition, Commit]
+    forward: dict[Partition, CommittedOffset]
+    backward: dict[Partition, CommittedOffset]
 
 
 class OffsetCopier:
@@ -53,7 +53,7 @@ class OffsetCopier:
     after the destination was read.
     """
 
-    def __init__(self, source: Source, destination: Destination, warn: Warn) -> None:
+    def __init__(self, source: MirrorSource, destination: Destination, warn: Warn) -> None:
         self.findings: dict[str, list[Finding]] = {}
         """The groups whose offsets differ or are unknown after the last pass, by topic."""
         self.failed_groups: Counter[str] = Counter()
@@ -61,7 +61,7 @@ class OffsetCopier:
         self._source = source
         self._destination = destination
         self._warn = warn
-        self._previous: dict[str, Mapping[Partition, Commit]] = {}
+        self._previous: dict[str, Mapping[Partition, CommittedOffset]] = {}
         """The source's offsets when they were last copied, by group."""
 
     async def copy(self, ends: Mapping[Partition, int], topic_ids: Mapping[str, int]) -> None:
@@ -69,7 +69,7 @@ class OffsetCopier:
         listed = await self._source.consumer_groups(topic_ids.keys())
         groups = [group for group in listed if group.commits]
         self._previous = {group.name: self._previous.get(group.name, group.commits) for group in groups}
-        present = dict(await for_each(groups, self._committed))
+        present = dict(await for_each(groups, self._destination_offsets))
         if any(self._changes(group, present[group.name], ends).backward for group in groups):
             groups = [group for group in await self._source.consumer_groups(topic_ids.keys()) if group.name in present]
 
@@ -77,7 +77,7 @@ class OffsetCopier:
             return await self._copy_group(group, present[group.name], ends, topic_ids)
 
         findings = [finding for group_findings in await for_each(groups, copy_group) for finding in group_findings]
-        unreadable = [_unreadable(group) for group in listed if group.error]
+        unreadable = [_unreadable_finding(group) for group in listed if group.error]
         self.findings = {topic: list(unreadable) for topic in topic_ids}
         for finding in findings:
             self.findings[finding.topic].append(finding)
@@ -90,14 +90,14 @@ class OffsetCopier:
         for finding in (*unreadable, *(finding for finding in findings if not finding.is_limit)):
             self._warn(finding.text)
 
-    async def _committed(self, group: SourceGroup) -> tuple[str, Mapping[Partition, Commit]]:
+    async def _destination_offsets(self, group: SourceGroup) -> tuple[str, Mapping[Partition, CommittedOffset]]:
         """Return the consumer group's name, and its committed offsets in the destination."""
         with suppress(UnknownGroup, InvalidArgument, PermissionDenied):  # they are reported when the commit fails
-            return group.name, await self._destination.committed(group.name)
+            return group.name, await self._destination.committed_offsets(group.name)
         return group.name, {}
 
     def _changes(
-        self, group: SourceGroup, present: Mapping[Partition, Commit], ends: Mapping[Partition, int]
+        self, group: SourceGroup, present: Mapping[Partition, CommittedOffset], ends: Mapping[Partition, int]
     ) -> _Changes:
         changes = _Changes({}, {})
         for key, commit in group.commits.items():
@@ -117,7 +117,7 @@ class OffsetCopier:
     async def _copy_group(
         self,
         group: SourceGroup,
-        present: Mapping[Partition, Commit],
+        present: Mapping[Partition, CommittedOffset],
         ends: Mapping[Partition, int],
         topic_ids: Mapping[str, int],
     ) -> list[Finding]:
@@ -170,7 +170,7 @@ class OffsetCopier:
         ]
 
     async def _commit(
-        self, group: str, commits: Mapping[Partition, Commit], topic_ids: Mapping[str, int], *, rewind: bool
+        self, group: str, commits: Mapping[Partition, CommittedOffset], topic_ids: Mapping[str, int], *, rewind: bool
     ) -> None:
         offsets = [
             groups_pb2.OffsetToCommit(
@@ -191,7 +191,7 @@ class OffsetCopier:
                 raise failure
 
 
-def _unreadable(group: SourceGroup) -> Finding:
+def _unreadable_finding(group: SourceGroup) -> Finding:
     text = f"offsets of consumer group {group.name} cannot be read: {group.error}"
     return Finding(Kind.OFFSETS, text, group=group.name, is_limit=group.is_forbidden)
 

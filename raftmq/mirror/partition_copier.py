@@ -15,7 +15,7 @@ from raftmq.mirror.positions import Bounds
 from raftmq.mirror.record_comparison import is_same_record
 from raftmq.mirror.rpc_helpers import TIMEOUT_MS, is_transient
 from raftmq.mirror.seal_renewal import SealRenewer
-from raftmq.mirror.source import MirrorError, Slice, Source, SourceChanged, SourceTopic, Warn
+from raftmq.mirror.source import MirrorError, MirrorSource, Slice, SourceChanged, SourceTopic, Warn
 
 RETRY_S = 0.2
 
@@ -29,7 +29,7 @@ class PartitionCopier:
 
     def __init__(
         self,
-        source: Source,
+        source: MirrorSource,
         destination: Destination,
         source_topic: SourceTopic,
         topic: TopicDescription,
@@ -172,7 +172,7 @@ class PartitionCopier:
 
 
 async def continues_source(
-    source: Source,
+    source: MirrorSource,
     destination: Destination,
     source_topic: SourceTopic,
     topic: TopicDescription,

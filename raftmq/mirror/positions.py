@@ -15,7 +15,7 @@ class Bounds(NamedTuple):
     that a promotion waits for them."""
 
 
-class Commit(NamedTuple):
+class CommittedOffset(NamedTuple):
     offset: int
     metadata: str
 

@@ -100,7 +100,7 @@ def _partition(wire: mirrors_pb2.MirroredPartition) -> PartitionStatus:
     )
 
 
-def _reported(topics: Sequence[TopicStatus]) -> list[TopicStatus]:
+def _without_abandoned_topics(topics: Sequence[TopicStatus]) -> list[TopicStatus]:
     """Leave out the topics that the mirror has given up, according to a report that is newer than their own."""
     given_up: dict[str, float] = {}
     for topic in topics:
@@ -117,7 +117,7 @@ def _age_ms(topic: TopicStatus) -> float:
 def findings_of(topics: Sequence[TopicStatus], patterns: Sequence[str] = ("*",)) -> list[Finding]:
     """Return what the last reports of `topics` say about the topics that match `patterns`, and about the cluster."""
     findings: set[Finding] = set()
-    current = {topic.topic for topic in _reported(topics)}
+    current = {topic.topic for topic in _without_abandoned_topics(topics)}
     for topic in topics:
         findings |= {
             finding for finding in topic.findings or () if topic.topic in current or finding.topic == topic.topic
@@ -134,7 +134,7 @@ def findings_of(topics: Sequence[TopicStatus], patterns: Sequence[str] = ("*",))
 
 def is_compared(topics: Sequence[TopicStatus]) -> bool:
     """Return whether the last reports had a comparison. Mirrors and nodes of earlier releases have none."""
-    return all(topic.findings is not None for topic in _reported(topics))
+    return all(topic.findings is not None for topic in _without_abandoned_topics(topics))
 
 
 class Confirmation(NamedTuple):
@@ -171,7 +171,7 @@ async def wait_for_mirror(
                 await asyncio.sleep(POLL_S)
                 waited_ms, total_ms = (loop.time() - since) * 1000, (loop.time() - began) * 1000
                 topics = await describe_topics(destination, names)
-                reported = _reported(topics)
+                reported = _without_abandoned_topics(topics)
                 silent = [topic.topic for topic in reported if _age_ms(topic) >= total_ms]
                 partitions = {
                     (topic.topic, partition.partition): partition
@@ -202,4 +202,4 @@ async def wait_for_mirror(
 async def wait_until_complete(destination: Destination, names: Sequence[str], timeout_s: float) -> bool:
     """Wait until a running mirror confirms that all records of the topics are copied, and return whether it did."""
     topics, is_confirmed, _ = await wait_for_mirror(destination, names, timeout_s)
-    return is_confirmed and len(_reported(topics)) == len(topics)
+    return is_confirmed and len(_without_abandoned_topics(topics)) == len(topics)

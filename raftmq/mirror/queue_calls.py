@@ -8,20 +8,20 @@ from typing import Any
 from raftmq.client._net.router import Reply, Request
 from raftmq.common import rpc_methods
 from raftmq.common.rpc import Method
-from raftmq.mirror.connection import Connection
+from raftmq.mirror.connection import MirrorConnection
 from raftmq.v1 import mirrored_queues_pb2 as wire
 
 
 @dataclass(frozen=True, slots=True)
 class QueueCalls:
-    connection: Connection = field(compare=False)
+    connection: MirrorConnection = field(compare=False)
     topic: str
     topic_id: int
     partition: int
     group: str
 
     async def pages(self) -> wire.QueuePages:
-        return await self._completed(await self._pages_from(0))
+        return await self._fetch_remaining_pages(await self._pages_from(0))
 
     async def read(self, offset: int) -> wire.ReadQueueRangeResponse:
         request = wire.ReadQueueRangeRequest(**self._names, offset=offset)
@@ -30,7 +30,7 @@ class QueueCalls:
     async def begin(self) -> tuple[bytes, wire.QueuePages]:
         """Return a new fencing token, and the group's pages."""
         begun = await self._call(rpc_methods.BEGIN_QUEUE_COPY, wire.BeginQueueCopyRequest(**self._names))
-        return begun.fencing_token, await self._completed(begun.pages)
+        return begun.fencing_token, await self._fetch_remaining_pages(begun.pages)
 
     async def write(self, token: bytes, queue_range: wire.QueueRange) -> wire.WriteQueueRangeResponse:
         request = wire.WriteQueueRangeRequest(**self._names, fencing_token=token, range=queue_range)
@@ -51,7 +51,7 @@ class QueueCalls:
         request = wire.ListQueuePagesRequest(**self._names, page=page)
         return (await self._call(rpc_methods.LIST_QUEUE_PAGES, request)).pages
 
-    async def _completed(self, listed: wire.QueuePages) -> wire.QueuePages:
+    async def _fetch_remaining_pages(self, listed: wire.QueuePages) -> wire.QueuePages:
         """Add the remaining pages to a list. The group may have read further meanwhile."""
         while listed.next_page:
             more = await self._pages_from(listed.next_page)

@@ -56,13 +56,13 @@ class Differences(NamedTuple):
         return Differences(*(count + other_count for count, other_count in zip(self, other, strict=True)))
 
 
-class Copied(NamedTuple):
+class CopyResult(NamedTuple):
     position: int
     """The offset of the source's first unfinished message."""
     differences: Differences
 
 
-class _Compared(NamedTuple):
+class _PageComparison(NamedTuple):
     """The outcome for a page, which holds for as long as both digests stay the same."""
 
     digests: tuple[bytes, bytes]
@@ -96,9 +96,9 @@ class QueueCopier:
 
     source: QueueCalls
     copy: QueueCalls
-    _compared: dict[int, _Compared] = field(default_factory=dict)
+    _compared: dict[int, _PageComparison] = field(default_factory=dict)
 
-    async def run(self) -> Copied | None:
+    async def run(self) -> CopyResult | None:
         """Copy and compare once. Return None if either side cannot take part, for example because it runs an earlier
         release. The caller must then copy the group's position alone.
         """
@@ -113,20 +113,20 @@ class QueueCopier:
         except _UNAVAILABLE:
             return None
 
-    async def _copy(self, token: bytes, copy_pages: QueuePages) -> Copied:
+    async def _copy(self, token: bytes, copy_pages: QueuePages) -> CopyResult:
         source = await self.source.pages()
         position = source.lowest_unfinished
         if source.end_offset < copy_pages.end_offset:  # truncated, which the partition's copier reports
-            return Copied(position, Differences(interrupted=1))
+            return CopyResult(position, Differences(interrupted=1))
         try:
             is_far_ahead = copy_pages.unread_offset > source.unread_offset + REOPENED_MAX
             if is_far_ahead or max(position, copy_pages.log_start_offset) < copy_pages.start_offset:
                 if (await self.copy.restart(token, position)).is_superseded:
                     raise _Superseded
                 copy_pages = await self.copy.pages()
-            return Copied(position, await self._copy_pages(token, _Listing(source), _Listing(copy_pages)))
+            return CopyResult(position, await self._copy_pages(token, _Listing(source), _Listing(copy_pages)))
         except _Superseded:
-            return Copied(position, Differences(interrupted=1))
+            return CopyResult(position, Differences(interrupted=1))
 
     async def _copy_pages(self, token: bytes, source: _Listing, copy_listing: _Listing) -> Differences:
         pages = sorted({*source.numbers, *range(source.last, copy_listing.last + 1)})
@@ -141,12 +141,16 @@ class QueueCopier:
                 total = total.plus(Differences(finished, dead_letters=source_page.dead_letters))
                 continue
             differences = (
-                None if copy_listing.has_unfinished(previous + 1, page) else self._known(page, source_page, copy_page)
+                None
+                if copy_listing.has_unfinished(previous + 1, page)
+                else self._differences_from_digests(page, source_page, copy_page)
             )
             total = total.plus(await self._copy_page(token, page, end) if differences is None else differences)
         return total
 
-    def _known(self, page: int, source_page: QueuePage, copy_page: QueuePage | None) -> Differences | None:
+    def _differences_from_digests(
+        self, page: int, source_page: QueuePage, copy_page: QueuePage | None
+    ) -> Differences | None:
         """Return the differences in a page if its digests tell them."""
         digests = source_page.digest, _FINISHED if copy_page is None else copy_page.digest
         if digests[0] == digests[1] and not source_page.dead_letters:
@@ -170,5 +174,5 @@ class QueueCopier:
             digests.add((read.digest, written.digest))
             offset = read.range.next_offset
         if len(digests) == 1 and (after <= end or not any(total)):  # more records change no digest
-            self._compared[page] = _Compared(digests.pop(), total)
+            self._compared[page] = _PageComparison(digests.pop(), total)
         return total

@@ -16,8 +16,8 @@ from raftmq.core.records.protobuf_wire import varint
 from raftmq.errors import CorruptBatch, NotReady, OffsetOutOfRange, PermissionDenied, UnknownGroup, UnknownQueueGroup
 from raftmq.health.types import TopicDescription
 from raftmq.mirror.batch_builder import BATCH_BYTES
-from raftmq.mirror.connection import Connection
-from raftmq.mirror.positions import Bounds, Commit, QueuePosition
+from raftmq.mirror.connection import MirrorConnection
+from raftmq.mirror.positions import Bounds, CommittedOffset, QueuePosition
 from raftmq.mirror.queue_calls import QueueCalls
 from raftmq.mirror.rpc_helpers import for_each
 from raftmq.mirror.source import MirrorError, Slice, SourceGroup, SourceTopic
@@ -45,11 +45,11 @@ class RaftmqSource:
 
     def __init__(self, client: Client) -> None:
         self._client = client
-        self._connection = Connection(client)
+        self._connection = MirrorConnection(client)
         self._partition_count = 1
 
     @property
-    def cluster(self) -> Connection:
+    def cluster(self) -> MirrorConnection:
         return self._connection
 
     async def topics(self, is_selected: Callable[[str], bool]) -> list[SourceTopic]:
@@ -134,9 +134,9 @@ class RaftmqSource:
 
     async def consumer_groups(self, topics: Collection[str]) -> list[SourceGroup]:
         async def describe(group: groups_pb2.GroupListing) -> SourceGroup:
-            commits: dict[tuple[str, int], Commit] = {}
+            commits: dict[tuple[str, int], CommittedOffset] = {}
             try:
-                commits = await self._connection.committed(group.group)
+                commits = await self._connection.committed_offsets(group.group)
             except UnknownGroup:
                 pass
             except PermissionDenied as error:

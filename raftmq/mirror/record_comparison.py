@@ -9,7 +9,7 @@ from typing import NamedTuple
 from raftmq.core.records.header_signatures import SEAL_HEADERS
 from raftmq.core.records.kafka_batch import timestamp_of
 from raftmq.mirror.batch_builder import parse_record
-from raftmq.mirror.source import MirrorError, Source, SourceTopic
+from raftmq.mirror.source import MirrorError, MirrorSource, SourceTopic
 from raftmq.v1 import types_pb2
 
 
@@ -37,7 +37,7 @@ def _content(record: types_pb2.Record) -> tuple[object, ...]:
 class TopicReader(NamedTuple):
     """One cluster's side of a topic."""
 
-    source: Source
+    source: MirrorSource
     topic: SourceTopic
 
     async def records(self, partition: int, first: int, end: int) -> AsyncGenerator[tuple[int, types_pb2.Record], None]:
@@ -63,7 +63,7 @@ class TopicReader(NamedTuple):
                         return
 
 
-class Unmatched(NamedTuple):
+class UnmatchedRecord(NamedTuple):
     """A record of the old cluster that the new one does not have."""
 
     partition: int
@@ -75,7 +75,7 @@ class Unmatched(NamedTuple):
 
 async def unmatched_records(
     old: TopicReader, new: TopicReader, partition: int, offsets: range, shared_end: int
-) -> AsyncGenerator[Unmatched, None]:
+) -> AsyncGenerator[UnmatchedRecord, None]:
     """Yield each record of `old` within `offsets`, unless `new` has the same record at the same offset.
 
     From `shared_end` on, both sides were written independently, so even equal records are different messages.
@@ -92,6 +92,6 @@ async def unmatched_records(
                 except StopAsyncIteration:
                     at = offsets.stop
             if at != offset:
-                yield Unmatched(partition, offset, record, has_diverged=offset >= shared_end)
+                yield UnmatchedRecord(partition, offset, record, has_diverged=offset >= shared_end)
             elif not is_same_record(other, record):
-                yield Unmatched(partition, offset, record, has_diverged=True)
+                yield UnmatchedRecord(partition, offset, record, has_diverged=True)

@@ -31,11 +31,11 @@ async def for_each(items: Iterable[T], call: Callable[[T], Awaitable[R]]) -> lis
     """
     slots = asyncio.Semaphore(CONCURRENCY)
 
-    async def limited(item: T) -> R:
+    async def call_with_slot(item: T) -> R:
         async with slots:
             return await call(item)
 
-    results = await gather_results(map(limited, items))
+    results = await gather_results(map(call_with_slot, items))
     if errors := [result for result in results if isinstance(result, RaftmqError)]:
         raise min(errors, key=is_transient)
     return [result for result in results if not isinstance(result, RaftmqError)]

@@ -23,7 +23,7 @@ from raftmq.mirror.positions import Bounds
 from raftmq.mirror.quarantine import Quarantine
 from raftmq.mirror.rpc_helpers import for_each, is_transient
 from raftmq.mirror.seal_renewal import SealRenewer
-from raftmq.mirror.source import MirrorError, Source, SourceChanged, SourceTopic, Warn, cluster_of
+from raftmq.mirror.source import MirrorError, MirrorSource, SourceChanged, SourceTopic, Warn, cluster_of
 from raftmq.mirror.topic_sync import MirroredTopic, TopicSync
 from raftmq.settings import QueueSettings
 
@@ -52,7 +52,7 @@ class MirrorOptions:
 class Mirror:
     """Copies the selected topics of `source` to the cluster of `client`."""
 
-    def __init__(self, source: Source, client: Client, options: MirrorOptions, warn: Warn) -> None:
+    def __init__(self, source: MirrorSource, client: Client, options: MirrorOptions, warn: Warn) -> None:
         self.topics: dict[str, MirroredTopic] = {}
         self._source = source
         self._destination = Destination(client)
@@ -85,12 +85,12 @@ class Mirror:
         """
         try:
             async with asyncio.TaskGroup() as tasks:
-                while not await self._pass(tasks):  # noqa: ASYNC110  sources send no events
+                while not await self._sync_once(tasks):  # noqa: ASYNC110  sources send no events
                     await asyncio.sleep(self._options.interval_s)
         except ExceptionGroup as group:
             raise group.exceptions[0] from None
 
-    async def _pass(self, tasks: asyncio.TaskGroup) -> bool:
+    async def _sync_once(self, tasks: asyncio.TaskGroup) -> bool:
         """Synchronize everything but the records once, and return whether the mirror is finished.
 
         The destination is asked first, so that a promotion ends the mirror even if the source is lost. The reports are
@@ -103,7 +103,7 @@ class Mirror:
             if self._stop_promoted(present):
                 return True
             sources = {topic.name: topic for topic in await self._source.topics(self._options.selects)}
-            present = await self._follow_topics(sources, present, definitions, tasks)
+            present = await self._sync_topics(sources, present, definitions, tasks)
             if self._definitions and definitions:
                 await self._copy_definitions(self._definitions, definitions, sources, present)
             await self._copy_settings()
@@ -121,7 +121,7 @@ class Mirror:
             self._warn(f"copying settings and group positions is interrupted, retrying: {error.message}")
         return False
 
-    async def _isolated(self, name: str, work: Awaitable[object]) -> None:
+    async def _run_or_quarantine(self, name: str, work: Awaitable[object]) -> None:
         """Run a step for one topic. A lasting failure quarantines the topic."""
         try:
             await work
@@ -150,7 +150,7 @@ class Mirror:
             self._stop(name)
         return self._has_copied and bool(promoted) and promoted == copies and not self.topics
 
-    async def _follow_topics(
+    async def _sync_topics(
         self,
         sources: Mapping[str, SourceTopic],
         present: dict[str, TopicDescription],
@@ -167,22 +167,22 @@ class Mirror:
         due = [topic for name, topic in sorted(sources.items()) if name in expected]
         due = [topic for topic in due if not self._quarantine.is_resting(topic.name)]
         if missing := [topic for topic in due if topic.name not in present]:
-            await for_each(missing, lambda topic: self._isolated(topic.name, self._create(topic, definitions)))
+            await for_each(missing, lambda topic: self._run_or_quarantine(topic.name, self._create(topic, definitions)))
             present = await self._present_topics()
         for topic in due:
             if topic.name in present and present[topic.name].mirror_source:
-                await self._isolated(topic.name, self._follow(topic, present[topic.name], tasks))
+                await self._run_or_quarantine(topic.name, self._start_copying(topic, present[topic.name], tasks))
             elif topic.name not in self._quarantine:
                 self._findings.append(Finding(Kind.TOPICS, f"topic {topic.name} has no copy yet", topic.name))
         if expected and all(map(self._quarantine.is_resting, expected)):
             raise self._quarantine.failure(min(expected))
         if not (self._has_copied or expected):
-            raise self._nothing_to_copy(writable)
+            raise self._nothing_to_copy_error(writable)
         await for_each(sorted(writable), lambda name: self._compare_writable(sources[name], present[name]))
         self._note_orphans(sources, present)
         return present
 
-    def _nothing_to_copy(self, writable: Collection[str]) -> MirrorError:
+    def _nothing_to_copy_error(self, writable: Collection[str]) -> MirrorError:
         if writable:
             return MirrorError(
                 "there is nothing to copy, because the selected topics already exist in this cluster as writable "
@@ -203,7 +203,7 @@ class Mirror:
         with suppress(AlreadyExists):  # a second mirror has created it, or the list of topics was stale
             await self._destination.create(source, self._options.replication_factor)
 
-    async def _follow(self, source: SourceTopic, topic: TopicDescription, tasks: asyncio.TaskGroup) -> None:
+    async def _start_copying(self, source: SourceTopic, topic: TopicDescription, tasks: asyncio.TaskGroup) -> None:
         """Check that `topic` is a mirror of `source`, and start copying any partition that is not being copied."""
         if source.failure is not None:
             raise source.failure
@@ -243,7 +243,7 @@ class Mirror:
             mirrored.tasks.append(start(number))
 
     async def _copy(self, name: str, copier: PartitionCopier) -> None:
-        await self._isolated(name, copier.run())
+        await self._run_or_quarantine(name, copier.run())
 
     def _stop(self, name: str) -> None:
         if mirrored := self.topics.pop(name, None):
@@ -304,7 +304,7 @@ class Mirror:
 
         async def copy(mirrored: MirroredTopic) -> None:
             name = mirrored.topic.name
-            await self._isolated(name, self._sync.copy_settings(mirrored, groups.get(name, {})))
+            await self._run_or_quarantine(name, self._sync.copy_settings(mirrored, groups.get(name, {})))
             for finding in mirrored.findings or ():
                 if finding not in mirrored.source.findings:  # the source warns about its own
                     self._warn(finding.text)
@@ -328,5 +328,5 @@ class Mirror:
                 await self._sync.report(mirrored, self._offsets.failed_groups[name], findings)
 
         await for_each(
-            list(self.topics.values()), lambda mirrored: self._isolated(mirrored.topic.name, report(mirrored))
+            list(self.topics.values()), lambda mirrored: self._run_or_quarantine(mirrored.topic.name, report(mirrored))
         )

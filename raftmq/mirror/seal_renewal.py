@@ -9,7 +9,7 @@ from raftmq.common import rpc_methods
 from raftmq.core.records.header_signatures import replace_seal, seal_names
 from raftmq.errors import PermissionDenied, Unimplemented
 from raftmq.mirror.batch_builder import BATCH_BYTES, parse_record
-from raftmq.mirror.connection import Connection
+from raftmq.mirror.connection import MirrorConnection
 from raftmq.mirror.source import Slice, Warn
 from raftmq.v1 import mirrors_pb2, types_pb2
 
@@ -23,7 +23,7 @@ class SealRenewer:
     the source's seals, because losing them would be worse than distrusting their headers.
     """
 
-    def __init__(self, source: Connection, destination: Connection, warn: Warn) -> None:
+    def __init__(self, source: MirrorConnection, destination: MirrorConnection, warn: Warn) -> None:
         self._source = source
         self._destination = destination
         self._warn = warn
@@ -34,7 +34,7 @@ class SealRenewer:
         if now < self._retry_at:
             return
         try:
-            for records in _sealed(source_slice):
+            for records in _sealed_record_chunks(source_slice):
                 await self._renew(topic, records)
                 for index, record in records.items():
                     source_slice.records[index] = types_pb2.RecordSet(records=[record]).SerializeToString()
@@ -57,7 +57,7 @@ class SealRenewer:
             replace_seal(seal.name, in_order[seal.record], seal.value)
 
 
-def _sealed(source_slice: Slice) -> Iterator[dict[int, types_pb2.Record]]:
+def _sealed_record_chunks(source_slice: Slice) -> Iterator[dict[int, types_pb2.Record]]:
     """Yield the records that have seals by their index, as many at a time as fit into a request."""
     records = dict[int, types_pb2.Record]()
     size = 0

@@ -7,9 +7,9 @@ from dataclasses import dataclass, field
 from typing import NamedTuple, Protocol
 
 from raftmq.common.settings_schema import Value
-from raftmq.mirror.connection import Connection
+from raftmq.mirror.connection import MirrorConnection
 from raftmq.mirror.findings import Finding
-from raftmq.mirror.positions import Bounds, Commit, Partition, QueuePosition
+from raftmq.mirror.positions import Bounds, CommittedOffset, Partition, QueuePosition
 from raftmq.mirror.queue_calls import QueueCalls
 from raftmq.settings import QueueSettings
 
@@ -100,18 +100,18 @@ class SourceGroup(NamedTuple):
 
     name: str
     has_members: bool
-    commits: Mapping[Partition, Commit]
+    commits: Mapping[Partition, CommittedOffset]
     error: str = ""
     """Why some or all of the group's offsets cannot be read."""
     is_forbidden: bool = False
     """Whether that is because of an ACL, with which an operator chooses the groups to copy."""
 
 
-class Source(Protocol):
+class MirrorSource(Protocol):
     """A cluster to copy from. Methods raise a retriable RaftmqError while it is unreachable."""
 
     @property
-    def cluster(self) -> Connection | None:
+    def cluster(self) -> MirrorConnection | None:
         """The connection through which a raftmq source's definitions are read. Kafka has none."""
 
     async def topics(self, is_selected: Callable[[str], bool]) -> list[SourceTopic]: ...

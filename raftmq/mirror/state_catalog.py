@@ -28,7 +28,7 @@ class FileFormat(Enum):
 
 
 @dataclass(frozen=True)
-class State:
+class StateCategory:
     """A kind of state that clients can observe."""
 
     kind: Kind
@@ -54,7 +54,7 @@ _ALL_FORMATS = tuple(FileFormat)
 
 
 STATES = (
-    State(
+    StateCategory(
         Kind.TOPICS,
         "MetadataImage.topics TopicRecord.name TopicRecord.partitions PartitionRecord.partition StateKind.APPLIED "
         "StateKind.QUEUE_HELD StateKind.QUEUE_HELD_PAGE",
@@ -62,7 +62,7 @@ STATES = (
         compared_by="runner",
         files=_ALL_FORMATS,
     ),
-    State(
+    StateCategory(
         Kind.SETTINGS,  # including the label that makes a topic an AMQP stream, whose consumers store no offsets
         "TopicRecord.settings TopicRecord.replication_factor",
         copied_by="topic_sync",
@@ -72,7 +72,7 @@ STATES = (
         applies_to_kafka=True,
         files=_ALL_FORMATS,
     ),
-    State(
+    StateCategory(
         Kind.QUEUE_GROUPS,
         "MetadataImage.queue_groups QueueGroupRecord.name QueueGroupRecord.settings StateKind.QUEUE_GROUP",
         copied_by="topic_sync",
@@ -80,13 +80,13 @@ STATES = (
         limit="Transient AMQP queues are not copied, and neither are their bindings.",
         files=_ALL_FORMATS,
     ),
-    State(
+    StateCategory(
         Kind.SHARE_GROUP_CONFIGS,
         "MetadataImage.share_groups",
         limit="The configs of Kafka share groups are not copied. Their queue groups are, with all settings, so the "
         "configs are missing only for topics that a group subscribes to later.",
     ),
-    State(
+    StateCategory(
         Kind.OFFSETS,
         "StateKind.CONSUMER_GROUP StateKind.COMMITTED_OFFSET",
         copied_by="offset_sync",
@@ -94,29 +94,29 @@ STATES = (
         limit="A committed offset that is deleted in the source stays in the copy.",
         applies_to_kafka=True,
     ),
-    State(Kind.OFFSETS_AHEAD, "", compared_by="offset_sync"),
-    State(Kind.ACKNOWLEDGEMENTS, "StateKind.QUEUE_OPEN", copied_by="queue_sync", compared_by="topic_sync"),
-    State(
+    StateCategory(Kind.OFFSETS_AHEAD, "", compared_by="offset_sync"),
+    StateCategory(Kind.ACKNOWLEDGEMENTS, "StateKind.QUEUE_OPEN", copied_by="queue_sync", compared_by="topic_sync"),
+    StateCategory(
         Kind.DEAD_LETTERS,
         "StateKind.QUEUE_PARKED StateKind.QUEUE_PARKED_PAGE",
         copied_by="queue_sync",
         compared_by="topic_sync",
     ),
-    State(
+    StateCategory(
         Kind.VIRTUAL_HOSTS,
         "MetadataImage.virtual_hosts MetadataImage.virtual_host_settings",
         definitions.VirtualHosts(),
         files=_ALL_FORMATS,
     ),
-    State(
+    StateCategory(
         Kind.EXCHANGES,  # consistent hashing depends only on the label and the bindings, not on their order
         "MetadataImage.exchanges ExchangeRecord.name ExchangeRecord.kind ExchangeRecord.alternate ExchangeRecord.label",
         definitions.Exchanges(),
         files=_ALL_FORMATS,
     ),
-    State(Kind.BINDINGS, "ExchangeRecord.bindings", definitions.Bindings(), files=_ALL_FORMATS),
-    State(Kind.POLICIES, "MetadataImage.policies", definitions.Policies(), files=[FileFormat.RABBITMQ_EXPORT]),
-    State(
+    StateCategory(Kind.BINDINGS, "ExchangeRecord.bindings", definitions.Bindings(), files=_ALL_FORMATS),
+    StateCategory(Kind.POLICIES, "MetadataImage.policies", definitions.Policies(), files=[FileFormat.RABBITMQ_EXPORT]),
+    StateCategory(
         Kind.USERS,
         "MetadataImage.users Users.by_name",
         definitions.Users(),
@@ -125,14 +125,14 @@ STATES = (
         applies_to_kafka=True,
         files=[FileFormat.RAFTMQ],
     ),
-    State(
+    StateCategory(
         Kind.ACCESS_KEYS,
         "Users.keys",
         definitions.AccessKeys(),
         option=Kind.USERS,
         limit="The access keys of SQS and SNS clients are not copied.",
     ),
-    State(
+    StateCategory(
         Kind.ACLS,
         "MetadataImage.rules",
         definitions.Acls(),
@@ -141,7 +141,7 @@ STATES = (
         applies_to_kafka=True,
         files=[FileFormat.RAFTMQ],
     ),
-    State(
+    StateCategory(
         Kind.QUOTAS,
         "MetadataImage.quotas",
         definitions.Quotas(),
@@ -149,35 +149,35 @@ STATES = (
         limit="Quotas are not copied.",
         applies_to_kafka=True,
     ),
-    State(
+    StateCategory(
         Kind.SECRETS,
         "Users.secret Users.ended Users.seals_since_ms",
         limit="Sessions are not copied, because each cluster signs with its own secret. A secured cluster trusts the "
         "senders, SQS ids and dead-letter origins of copied messages only if the source had signed them, and an "
         "administrator ran the mirror.",
     ),
-    State(
+    StateCategory(
         Kind.APPEND_TIMES,
         "PartitionRecord.added_ms",
         limit="Retention, TTLs and queue delays count from the time of copying. The times at which partitions were "
         "added are not copied.",
         applies_to_kafka=True,
     ),
-    State(
+    StateCategory(
         Kind.DELIVERIES,
         "StateKind.QUEUE_LEASE StateKind.QUEUE_RECORDS",
         limit="Messages in flight are delivered again, and delivery counts and retry delays start over, because they "
         "belong to the source's leases. Dead letters keep their counts. A message that was not sent through SQS gets a "
         "new SQS MessageId.",
     ),
-    State(
+    StateCategory(
         Kind.DEDUPLICATION,
         "StateKind.PRODUCER StateKind.MESSAGE_ID StateKind.MESSAGE_ID_PAGE StateKind.QUEUE_PROCESSED",
         limit="Producer ids, deduplication ids and processed keys are not copied, because they are not part of the "
         "records. A message that is sent to both clusters is stored twice.",
         applies_to_kafka=True,
     ),
-    State(
+    StateCategory(
         Kind.TRANSACTIONS,
         "StateKind.TRANSACTION StateKind.PENDING_OFFSETS StateKind.ABORTED",
         limit="Open and aborted transactions are not copied.",
@@ -186,7 +186,7 @@ STATES = (
 )
 """In the order in which definitions must be applied."""
 
-KAFKA_STATES = (State(Kind.SHARE_GROUPS, "", limit="Share groups and the metadata of offsets are not copied."),)
+KAFKA_STATES = (StateCategory(Kind.SHARE_GROUPS, "", limit="Share groups and the metadata of offsets are not copied."),)
 
 LOCAL: Mapping[str, str] = {
     "It describes the cluster's own nodes, and where its replicas are.": (

@@ -23,9 +23,9 @@ from raftmq.mirror.findings import Finding, Kind, to_wire
 from raftmq.mirror.partition_copier import PartitionCopier
 from raftmq.mirror.positions import Bounds, QueuePosition
 from raftmq.mirror.queue_calls import QueueCalls
-from raftmq.mirror.queue_sync import Copied, Differences, QueueCopier
+from raftmq.mirror.queue_sync import CopyResult, Differences, QueueCopier
 from raftmq.mirror.rpc_helpers import for_each, is_transient
-from raftmq.mirror.source import Source, SourceTopic
+from raftmq.mirror.source import MirrorSource, SourceTopic
 from raftmq.settings import QueueSettings
 
 
@@ -48,7 +48,7 @@ class MirroredTopic:
 
 
 class TopicSync:
-    def __init__(self, source: Source, destination: Destination) -> None:
+    def __init__(self, source: MirrorSource, destination: Destination) -> None:
         self._source = source
         self._destination = destination
 
@@ -164,7 +164,7 @@ class TopicSync:
 
         await for_each(numbers, report)
 
-    async def _copy_queues(self, mirrored: MirroredTopic) -> dict[tuple[int, str], Copied]:
+    async def _copy_queues(self, mirrored: MirroredTopic) -> dict[tuple[int, str], CopyResult]:
         """Copy the finished messages and dead letters of a topic's queue groups. The result leaves out the partitions
         and groups of which only the position can be copied.
         """
@@ -214,7 +214,7 @@ def _lacks_moved_keys(source: SourceTopic, copy: TopicDescription) -> bool:
     return source.is_compacted and source.added_partitions > 0 and not has_grown
 
 
-def _copy_differences(topic: str, copied: Mapping[tuple[int, str], Copied]) -> Iterator[Finding]:
+def _copy_differences(topic: str, copied: Mapping[tuple[int, str], CopyResult]) -> Iterator[Finding]:
     totals: dict[str, Differences] = {}
     for (_, group), result in copied.items():
         totals[group] = totals.get(group, Differences()).plus(result.differences)

@@ -28,7 +28,7 @@ _CONNECTIONS = ("raftmq.node.broker.", "raftmq.node.net.", "raftmq.node.transpor
 _SCHEDULER = "raftmq.node.scheduling.scheduler"
 
 
-def supervised(work: Coroutine[Any, Any, T], name: str) -> asyncio.Task[T]:
+def start_supervised(work: Coroutine[Any, Any, T], name: str) -> asyncio.Task[T]:
     """Run `work` in a task whose failure stops the node. The caller must keep a reference to the task."""
     task = asyncio.create_task(work, name=name)
     task.add_done_callback(_raise_failure)
@@ -60,7 +60,7 @@ class BackgroundTasks:
     def spawn(self, work: Coroutine[Any, Any, T], context: contextvars.Context | None = None) -> asyncio.Task[T]:
         task = asyncio.create_task(work, name=self._name, context=context)
         self._tasks[task] = None
-        task.add_done_callback(self._ended)
+        task.add_done_callback(self._on_task_done)
         return task
 
     def cancel(self) -> None:
@@ -78,7 +78,7 @@ class BackgroundTasks:
             self.cancel()
             await asyncio.wait(list(self._tasks))
 
-    def _ended(self, task: asyncio.Task[Any]) -> None:
+    def _on_task_done(self, task: asyncio.Task[Any]) -> None:
         del self._tasks[task]
         if self._on_error is None:
             _raise_failure(task)

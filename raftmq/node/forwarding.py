@@ -68,7 +68,7 @@ class ForwardedCalls:
         if call.method.startswith("/"):
             client_address.set(f"node {call.from_node}")
             groups = self._dispatcher.authenticator.groups(call.caller.group_ids)
-            caller = Caller.let_in(call.caller.user, groups) if call.HasField("caller") else NODE
+            caller = Caller.authenticated(call.caller.user, groups) if call.HasField("caller") else NODE
             remaining_ms = call.remaining_ms or None
             serving = self._dispatcher.serve(call.method, call.request, remaining_ms, caller, forwarded=True)
             method = rpc_methods.BY_PATH.get(call.method, rpc_methods.PRODUCE)

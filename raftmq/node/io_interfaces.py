@@ -318,13 +318,13 @@ class StoreReader(Protocol):
     def state_values(self, generation: Generation, kind: RowKind, keys: Sequence[bytes]) -> list[bytes | None]:
         """Return the value of each of these keys of the state machine's state, or None for a missing key."""
 
-    def held(self, generation: Generation, begin: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
+    def scan_compacted(self, generation: Generation, begin: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
         """Yield the key-value pairs of a replica's compacted segment (the records that survived log compaction) in the
         key range [`begin`, `end`), sorted by key. They reflect the time of the call, except that pairs after a long run
         of deleted keys may be read later.
         """
 
-    def held_values(self, generation: Generation, keys: Sequence[bytes]) -> list[bytes | None]:
+    def compacted_values(self, generation: Generation, keys: Sequence[bytes]) -> list[bytes | None]:
         """Return the value of each of these keys in the compacted segment, or None for a missing key."""
 
 
@@ -364,7 +364,7 @@ class Store(StoreReader, Protocol):
         must be called by one thread at a time. Raises StorageError.
         """
 
-    def suspect_all(self, term: Term, boot_count: BootCount, ops: Sequence[PutNode]) -> None:
+    def mark_all_suspect(self, term: Term, boot_count: BootCount, ops: Sequence[PutNode]) -> None:
         """Mark every replica as possibly having lost writes (``suspect``). Use this when the disk has forgotten Raft
         votes or acknowledgements in terms up to `term`. The replicas move to a term above `term`, and the next boot
         count will exceed `boot_count`. These changes and `ops` are durable when the method returns.

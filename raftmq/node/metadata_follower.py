@@ -55,15 +55,15 @@ class MetadataFollower:
         """Follow the controller's image once the replicas' round is over, because that creates and removes groups."""
         if not self._is_due:
             self._is_due = True
-            asyncio.get_running_loop().call_soon(self._follow)
+            asyncio.get_running_loop().call_soon(self._apply_latest_image)
 
     def adopt(self, image: MetadataImage) -> None:
         """Make `image` the followed one, and dial its nodes."""
-        self._unused_topics.follow(self.image, image)
+        self._unused_topics.on_metadata_changed(self.image, image)
         self.image = image
-        self._peers.follow(image, self._discovery.addresses)
+        self._peers.dial_nodes(image, self._discovery.addresses)
 
-    def _follow(self) -> None:
+    def _apply_latest_image(self) -> None:
         self._is_due = False
         image = self._controller.image
         if image is not self.image:
@@ -71,14 +71,14 @@ class MetadataFollower:
             grown = image.grown_since(self.image)
             self._queues.end_waits(grown)
             self._local_partitions.end_waits(set(grown))
-            self._queue_maintenance.follow(self.image, image)
+            self._queue_maintenance.on_metadata_changed(self.image, image)
             self._forget_deleted(self.image, image)
             if self._replicas.probation.nodes and image.topics is not self.image.topics:
                 self._replicas.recheck_in_sync()  # a topic may now need the replicas on probation
             self.adopt(image)
             if are_rules_new and self._dispatcher.authorizer is not None:
-                self._dispatcher.authorizer.rules_changed()
-        self._reconciler.follow(image)
+                self._dispatcher.authorizer.recheck_running_calls()
+        self._reconciler.reconcile(image)
         self._controller.wake_waiting()
 
     def _forget_deleted(self, before: MetadataImage, image: MetadataImage) -> None:

@@ -56,7 +56,7 @@ class MetadataLookup:
         if located is None or not self._controller().is_current():
             return None
         topic, _ = located
-        return TopicGroups(self._controller().queue_groups.of(topic.topic_id), image.next_queue_group_id)
+        return TopicGroups(self._controller().queue_groups.for_topic(topic.topic_id), image.next_queue_group_id)
 
     def require_rules(self) -> Rules:
         """Return the ACL rules. Raises NotReady until this process has at least the rules that were committed when it

@@ -77,7 +77,7 @@ class PeerGate:
 
     def on_frame(self, peer: PeerInfo, frame: Frame) -> None:
         if self._follower.image is not self._open_image:
-            if self.has_removed(peer.node) or (self._follower.image.removed and self._recovery.refuses(peer)):
+            if self.has_removed(peer.node) or (self._follower.image.removed and self._recovery.is_lost_disk(peer)):
                 return
             if self._controller.has_read() and not self._follower.image.removed:
                 self._open_image = self._follower.image
@@ -105,20 +105,20 @@ class PeerGate:
             self._peers.addresses.report(
                 NodeId(sender.node), request.at.peer_host, request.at.peer_port, self._peers.list_unreached()
             )
-        answer = self._first_start.formation.answer(
+        answer = self._first_start.formation.identify_response(
             self._replicas.me,
             admits_you=image.admits(disk) and self._controller.is_current(),
-            # A node whose disk was declared lost receives a separate notice from ``Recovery.refuses``.
+            # A node whose disk was declared lost receives a separate notice from ``Recovery.is_lost_disk``.
             removed_you=disk in image.removed and not is_given_up(image, disk),
             nodes=[
                 peer_pb2.NodeAddress(node=node, peer_host=host, peer_port=port)
-                for node, (host, port) in sorted(self._peers.addresses.known().items())
+                for node, (host, port) in sorted(self._peers.addresses.shared_addresses().items())
             ],
             has_controller=self._controller.controller() is not None,
             vacant_nodes=[node for node, record in sorted(image.nodes.items()) if is_vacant(record.id)],
         )
         if request.lost_history:
             answer.newest_term = self._replicas.newest_term
-            if (epoch := self._epochs.witnessed(StoreId(sender.store))) is not None:
+            if (epoch := self._epochs.witnessed_epoch(StoreId(sender.store))) is not None:
                 answer.witnessed.CopyFrom(peer_pb2.DiskEpoch(**to_fields(epoch)))
         return answer

@@ -61,7 +61,7 @@ class PeerMethods:
         self._handlers = dict(handlers)
 
     @classmethod
-    def joined(cls, *tables: PeerMethods) -> PeerMethods:
+    def merge(cls, *tables: PeerMethods) -> PeerMethods:
         """Return one table with the methods of all `tables`."""
         joined = cls({})
         for table in tables:

@@ -60,9 +60,9 @@ class PeerLinks:
         self._replicas = replicas
         self._accepts = accepts
 
-    def follow(self, image: MetadataImage, discovered: Mapping[NodeId, tuple[str, int]]) -> None:
+    def dial_nodes(self, image: MetadataImage, discovered: Mapping[NodeId, tuple[str, int]]) -> None:
         """Dial the nodes of `image`, and the `discovered` ones that it does not have yet."""
-        self.addresses.follow(image, self.list_unreached())
+        self.addresses.on_metadata_changed(image, self.list_unreached())
         nodes = self.addresses.dialled
         unknown = {node: at for node, at in discovered.items() if node not in nodes}
         self._links.set_peers(nodes | unknown)
@@ -89,7 +89,7 @@ class PeerLinks:
         """
         heard = self._replicas.heartbeats.peer(node).listener_addresses
         addresses = (Address(host, port) for name, host, port in heard if name == f"{listener}.{key}")
-        return next(addresses, None) or self._config.advertised(listener, key, node)
+        return next(addresses, None) or self._config.advertised_address(listener, key, node)
 
     def list_unreached(self) -> list[NodeId]:
         """Return the peers that do not answer at their dialled address. A relay may know a better one."""
@@ -99,7 +99,9 @@ class PeerLinks:
     async def identify_all(self) -> dict[NodeId, peer_pb2.IdentifyResponse | None]:
         """Return each peer's response to a handshake, or None if it gave none."""
         address = self._config.peer_address
-        request = self._formation.question(self._config.cluster.cluster, self._replicas.me, address.host, address.port)
+        request = self._formation.identify_request(
+            self._config.cluster.cluster, self._replicas.me, address.host, address.port
+        )
         return await ask_all(dict(self.addresses.dialled), self._links.identify, request)
 
     async def is_listening(self, node: NodeId) -> bool:

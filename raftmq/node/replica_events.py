@@ -23,7 +23,7 @@ from raftmq.node.peers import Links
 from raftmq.node.queues.maintenance import QueueMaintenance
 from raftmq.node.replica.liveness.leader_tracking import ReplicaEvents
 from raftmq.node.replica.local_replicas import LocalReplicas
-from raftmq.node.replica.membership import missing
+from raftmq.node.replica.membership import nodes_missing_for_quorum
 from raftmq.node.replica.replica import Replica
 from raftmq.node.replica.snapshots.installer import SnapshotFetch
 from raftmq.node.replica.snapshots.transfer import SnapshotReceiver
@@ -68,56 +68,56 @@ class NodeEvents(ReplicaEvents):
         self._election_timeout_ms = config.cluster.timeouts.election_timeout_ms
         self._links = links
 
-    def leader_known(self, notice: LeaderNotice) -> None:
+    def on_leader_known(self, notice: LeaderNotice) -> None:
         if notice.leader == self._me and notice.in_sync:
             _log.info("replicas in sync", group=notice.group, term=notice.term, nodes=list(notice.in_sync))
         if self._node.is_started:
             self._node.controller.wake_waiting()
 
-    def peer_stalled(self, node: NodeId) -> None:
+    def on_peer_stalled(self, node: NodeId) -> None:
         self._links.on_stall(node)
 
-    def peer_silent(self, node: NodeId) -> None:
+    def on_peer_silent(self, node: NodeId) -> None:
         self._node.forwarded_calls.receives.cancel(node)
 
-    def probation_changed(self, node: NodeId, has_begun: bool) -> None:
+    def on_probation_changed(self, node: NodeId, has_begun: bool) -> None:
         if has_begun:
             _log.warning("a peer keeps falling behind", peer=node)
         else:
             _log.info("probation of a peer has ended", peer=node)
 
-    def group_progressed(self, replica: Replica) -> None:
+    def on_group_progressed(self, replica: Replica) -> None:
         if replica.machine.compaction_target is not None:
-            self._node.cleaner.look(replica)
+            self._node.cleaner.schedule_if_needed(replica)
         if self._node.is_started:
-            self._node.unused_topics.progressed(replica)
+            self._node.unused_topics.on_progress(replica)
             if replica.id == CONTROLLER_GROUP:
                 self._node.follower.schedule()
 
     def snapshot_ordered(self, order: SnapshotFetch) -> None:
-        self._node.received.ordered(order)
+        self._node.received.start_fetch(order)
 
     def campaign_began(self, replica: Replica) -> None:
         self.elections.campaigns += 1
         _log.info("campaign", group=replica.id, term=replica.node.term)
 
-    def leadership_began(self, replica: Replica) -> None:
+    def on_leadership_began(self, replica: Replica) -> None:
         self.elections.won += 1
-        self._node.queue_maintenance.leadership_began(replica)
+        self._node.queue_maintenance.on_leadership_began(replica)
         _log.info("leadership began", group=replica.id, term=replica.node.term)
 
-    def leadership_ended(self, replica: Replica) -> None:
+    def on_leadership_ended(self, replica: Replica) -> None:
         self.elections.leaderships_ended += 1
         timeout = self._election_timeout_ms // 2  # a leader gives up after a full timeout
-        down = missing(
-            (voter.node for voter in replica.voters()), lambda node: self._node.replicas.silence(node) > timeout
+        down = nodes_missing_for_quorum(
+            (voter.node for voter in replica.voters()), lambda node: self._node.replicas.silence_ms(node) > timeout
         )
         if down:
             _log.warning("leadership ended", group=replica.id, term=replica.node.term, reason="quorum lost", away=down)
         else:
             _log.info("leadership ended", group=replica.id, term=replica.node.term, reason="another replica takes over")
 
-    def history_conflict(self, replica: Replica, conflict: str) -> None:
+    def on_history_conflict(self, replica: Replica, conflict: str) -> None:
         last = replica.node.last_index
         _log.error(
             "the other replicas contradict what is committed here",
@@ -127,15 +127,15 @@ class NodeEvents(ReplicaEvents):
             next_offset=replica.machine.next_offset,
         )
 
-    def replica_started_over(self, group: GroupId, reason: str) -> None:
+    def on_replica_started_over(self, group: GroupId, reason: str) -> None:
         self.elections.started_over += 1
-        self.replica_reopened(group)
+        self.on_replica_reopened(group)
         _log.error("damaged replica is rebuilt", group=group, reason=reason)
 
-    def replica_reopened(self, group: GroupId) -> None:
+    def on_replica_reopened(self, group: GroupId) -> None:
         if group == CONTROLLER_GROUP:
             self._node.controller.keep_image()
 
-    def replica_halted(self, replica: Replica) -> None:
+    def on_replica_halted(self, replica: Replica) -> None:
         self.elections.halts += 1
         _log.error("replica halted", group=replica.id, term=replica.node.term, reason=replica.halt_reason)

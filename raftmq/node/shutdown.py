@@ -16,7 +16,7 @@ from raftmq.node.replica.local_replicas import LocalReplicas
 _log = structlog.get_logger(__name__)
 
 
-async def hand_over(replicas: LocalReplicas, epochs: DiskEpochs, timeout_ms: int) -> None:
+async def transfer_all_leaderships(replicas: LocalReplicas, epochs: DiskEpochs, timeout_ms: int) -> None:
     """Transfer every leadership on this node to an in-sync replica, wait for the transfers, and accept no new
     leadership."""
     if epochs.is_lost:

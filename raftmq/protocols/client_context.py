@@ -32,7 +32,7 @@ from raftmq.node.broker.dispatch.deadlines import CallContext
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
 from raftmq.node.broker.dispatch.leader_change_watch import LeaderWatch
 from raftmq.node.broker.security.quotas import client_at
-from raftmq.node.broker.security.redaction import redacted
+from raftmq.node.broker.security.redaction import redact_error
 from raftmq.node.net.interceptor import CallCounts
 from raftmq.node.partition.leader.append import Ack, Done
 from raftmq.protocols.privileged_calls import Grant
@@ -89,7 +89,7 @@ class ClientContext:
     @property
     def is_admitted(self) -> bool:
         """Whether the client may do anything besides authenticating."""
-        return self.calls.admits(self.caller)
+        return self.calls.is_admitted(self.caller)
 
     def authorize(self, method: Method[RequestT, Any], request: RequestT) -> None:
         """Raise the RaftmqError with which the broker would deny this call, without making the call."""
@@ -117,8 +117,8 @@ class ClientContext:
         group = getattr(request, "group", "")
         if (
             group in PROTOCOL_GROUPS
-            and not self.sees(Resource.GROUP, group)
-            and self.sees(Resource.TOPIC, request.topic)
+            and not self.may_see(Resource.GROUP, group)
+            and self.may_see(Resource.TOPIC, request.topic)
         ):
             raise PermissionDenied(
                 f"{self.caller} has no permission on group {group!r}, the queue group through which this "
@@ -126,11 +126,11 @@ class ClientContext:
                 field="group",
             )
 
-    def sees(self, resource: Resource, name: str) -> bool:
+    def may_see(self, resource: Resource, name: str) -> bool:
         """Return whether the client may know that this resource exists."""
-        return self.calls.sees(self.caller)(resource, name)
+        return self.calls.visibility_filter(self.caller)(resource, name)
 
-    def elevated(self, grant: Grant) -> Self:
+    def with_node_permissions(self, grant: Grant) -> Self:
         """Return a copy of this context that calls the broker methods listed in `grant` with the node's permissions
         instead of the client's, and without a quota.
 
@@ -158,11 +158,11 @@ class ClientContext:
 
     async def charge_request(self, method: AnyMethod, size: int) -> None:
         """Wait until the client's quotas allow a request of `size` bytes, and charge it. Check `is_metered` first."""
-        await self.calls.quotas.until_admitted(self.quota_principal, method, size)
+        await self.calls.quotas.wait_and_charge(self.quota_principal, method, size)
 
     async def charge_response(self, method: AnyMethod, size: int) -> None:
         """Charge a response of `size` bytes, and wait until the quotas allow sending it. Check `is_metered` first."""
-        self.calls.quotas.answered(self.quota_principal, method, size)
+        self.calls.quotas.charge_response(self.quota_principal, method, size)
         await self.calls.quotas.wait_for_quota(self.quota_principal, method)
 
     @property
@@ -192,7 +192,7 @@ class ClientContext:
         is called when the waits for quotas and metadata are over, right before the request is handled or forwarded.
         """
         assert self._grant is None or method in self._grant.methods, f"the grant does not cover {method}"
-        context = CallContext.starting(max(within_ms, 1), self.caller, wait_for_leader=patient)
+        context = CallContext.for_new_call(max(within_ms, 1), self.caller, wait_for_leader=patient)
         is_metered = self.is_metered
         if is_metered:
             await self.charge_request(method, request.ByteSize())
@@ -204,9 +204,9 @@ class ClientContext:
         activity = self.activity
         source = None if activity is None else activity.begin(request)
         try:
-            response = await self.audited(method, request, call)
+            response = await self.with_audit(method, request, call)
             if activity is not None:
-                activity.responded(source, response)
+                activity.note_response(source, response)
         except RaftmqError as error:
             self.counts.add(method.path, error.reason)
             if isinstance(error, UnknownQueueGroup):
@@ -238,28 +238,30 @@ class ClientContext:
         if is_metered and not calls.quotas.allows(self.quota_principal, method):
             return False
 
-        def ended(result: Ack | RaftmqError) -> None:
+        def on_result(result: Ack | RaftmqError) -> None:
             self.counts.add(method.path, "OK" if isinstance(result, Ack) else result.reason)
-            done(redacted(result, calls.sees(self.caller)) if isinstance(result, QueueFull) else result)
+            done(
+                redact_error(result, calls.visibility_filter(self.caller)) if isinstance(result, QueueFull) else result
+            )
 
         try:
-            if not calls.begin_append(append, self.caller, ended):
+            if not calls.begin_append(append, self.caller, on_result):
                 return False
         except RaftmqError as error:
-            ended(error)
+            on_result(error)
         if is_metered:
-            calls.quotas.take(self.quota_principal, method, records.size)
+            calls.quotas.charge_request(self.quota_principal, method, records.size)
         if self.activity is not None:
             self.activity.published += records.count
         return True
 
-    def audited(self, method: Method[RequestT, Any], request: RequestT, operation: Awaitable[T]) -> Awaitable[T]:
+    def with_audit(self, method: Method[RequestT, Any], request: RequestT, operation: Awaitable[T]) -> Awaitable[T]:
         """Wrap `operation` so that its outcome is written to the audit log, if `method` is administrative."""
         authorizer = self.calls.authorizer
         if authorizer is None or not method.is_administrative:
             return operation
         caller = self.caller if self._grant is None else self._elevated_from
-        return authorizer.noted(method, request, caller, operation)
+        return authorizer.audit_call(method, request, caller, operation)
 
     def _attempt(
         self,
@@ -273,14 +275,14 @@ class ClientContext:
         if group is None:
             return call
         assert self._leaders is not None, "a context whose calls name a group watches the leaders"
-        return self._leaders.unless_replaced(group, call)
+        return self._leaders.await_unless_replaced(group, call)
 
     async def _retry(
         self, method: Method[RequestT, ResponseT], request: RequestT, context: CallContext, group: GroupId | None
     ) -> ResponseT:
         while True:
             try:
-                return await self._attempt(method, request, context.narrowed(CALL_MS), group)
+                return await self._attempt(method, request, context.with_time_limit(CALL_MS), group)
             except RaftmqError as error:
                 if not should_retry(method, error) or self.is_closing or context.remaining_ms < RETRY_MIN_S * 1000:
                     raise

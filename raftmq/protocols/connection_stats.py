@@ -7,7 +7,7 @@ from collections.abc import Callable
 
 from raftmq.node.broker.dispatch.client_activity import ClientActivity
 from raftmq.node.broker.security.identity import address_of
-from raftmq.node.net.tls_sniffing import origin, port_of
+from raftmq.node.net.tls_sniffing import original_peer, port_of
 
 
 class TransportActivity(ClientActivity):
@@ -24,7 +24,7 @@ class TransportActivity(ClientActivity):
         identity: Callable[[], tuple[str, str]] | None = None,
     ) -> None:
         host, port, *_ = transport.get_extra_info("peername") or ("?", 0)
-        peer = origin(f"ipv4:{host}:{port}")
+        peer = original_peer(f"ipv4:{host}:{port}")
         super().__init__(protocol, address_of(peer), port_of(peer), disconnect)
         self._identity = identity
         self._transport = transport

@@ -106,10 +106,10 @@ class FrontEnds:
             self._config.cluster, node_core.view, node_core.dispatcher, self._counts, node_core.forward, is_reachable
         )
         amqp = AmqpFrontEnd(context, self._connections_max)
-        node_core.view.temporary_queues = amqp.node.queues.listed
-        node_core.activity.queues.transient.read = amqp.node.queues.sampled
+        node_core.view.temporary_queues = amqp.node.queues.list_transient
+        node_core.activity.queues.transient.read = amqp.node.queues.sample_transient
         node_core.view.routing.transient = amqp.node.bridge
-        node_core.dead_letters.carrier = amqp.node.dead_letters.carrier
+        node_core.dead_letters.carrier = amqp.node.dead_letters.dead_letter_router
         node_core.peer_methods.include(amqp.node.peer_methods)
         self._background_tasks.append(amqp.node.run)
         return amqp

@@ -25,7 +25,7 @@ from raftmq.node.net.lazy_listener import LazyListener
 from raftmq.node.net.listener import ClientPort, MakeContext
 from raftmq.node.net.listener_info import DEFAULT_PROFILE, ListenerProfile, current_listener
 from raftmq.node.net.tcp import PortListener
-from raftmq.node.net.tls_sniffing import PlainTextClients, origin
+from raftmq.node.net.tls_sniffing import PlainTextClients, original_peer
 from raftmq.protocols.log_limiter import LogLimiter
 
 _log = structlog.get_logger(__name__)
@@ -58,7 +58,7 @@ def peer_of(transport: asyncio.BaseTransport) -> Peer:
     tls = transport.get_extra_info("ssl_object")
     profile = current_listener.get()
     return Peer(
-        address_of(origin(f"ipv4:{host}:{port}")),
+        address_of(original_peer(f"ipv4:{host}:{port}")),
         profile.caller_of(tls and tls.getpeercert()),
         tls is not None,
         profile.accepts_passwords(is_encrypted=tls is not None),
@@ -281,6 +281,6 @@ class Listener:
 
 
 async def _close_port(port: ClientPort[LazyListener]) -> None:
-    port.shut()
+    port.close_front_port()
     for server in port.servers:
         await server.close()

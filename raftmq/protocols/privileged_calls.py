@@ -2,8 +2,8 @@
 client's.
 
 A front end normally calls as its client, and the broker checks the ACLs. Where a protocol cannot work that way, the
-front end checks the client's permissions itself and calls through ``ClientContext.elevated(grant)``. Each grant below
-says why it is needed and which check comes first, and it permits only the methods that it lists.
+front end checks the client's permissions itself and calls through ``ClientContext.with_node_permissions(grant)``. Each
+grant below says why it is needed and which check comes first, and it permits only the methods that it lists.
 
 A few operations have no broker method, and use the node's state directly. Each authorizes the nearest method first:
 

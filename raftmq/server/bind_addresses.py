@@ -47,7 +47,7 @@ def with_bind_address(config: NodeConfig) -> NodeConfig:
             config = replace(config, entry=entry.model_copy(update={"bind": "::"}))
         elif all(map(is_loopback, addresses)):
             _log.warning("this node's host name is a loopback address", host=entry.host, address=addresses[0])
-    for host in dict.fromkeys(address.host for address in config.binds if not is_wildcard(address.host)):
+    for host in dict.fromkeys(address.host for address in config.bind_addresses if not is_wildcard(address.host)):
         addresses = _resolve(host)
         if not any(map(_is_own, addresses)):
             raise ForeignAddress(config, host, may_appear=_uptime_s() < BOOT_S or not any(map(_has_route, addresses)))

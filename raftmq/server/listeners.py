@@ -54,11 +54,16 @@ def client_listeners(config: NodeConfig, security: Security) -> list[ClientListe
     )
     return [
         default_listener,
-        *(_named(config, default_listener, name, listener) for name, listener in entry.named_listeners.items()),
+        *(
+            _named_listener(config, default_listener, name, listener)
+            for name, listener in entry.named_listeners.items()
+        ),
     ]
 
 
-def _named(config: NodeConfig, default_listener: ClientListener, name: str, entry: ListenerEntry) -> ClientListener:
+def _named_listener(
+    config: NodeConfig, default_listener: ClientListener, name: str, entry: ListenerEntry
+) -> ClientListener:
     cluster = config.cluster
     files = config.tls_files
     required = entry.client_certificates
@@ -69,7 +74,7 @@ def _named(config: NodeConfig, default_listener: ClientListener, name: str, entr
         security = ServerTls(
             NodeFiles(files.roots, entry.certificate or files.certificate, entry.key or files.key),
             accepts_both=cluster.accepts_both and not (entry.tls or required),
-            knows_by_certificate=cluster.knows_by_certificate if required is None else required,
+            knows_by_certificate=cluster.requires_client_certificates if required is None else required,
             certificate_watch=default_listener.profile.certificate_watch,
         )
     host = config.entry.bind_host_of(entry)

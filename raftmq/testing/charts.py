@@ -62,7 +62,7 @@ def render(title: str, subtitle: str, panels: Sequence[Panel]) -> str:
     return "\n".join([*parts, "</svg>"]) + "\n"
 
 
-def ceiling(value: float) -> float:
+def round_up_axis_limit(value: float) -> float:
     """Round `value` up to 1, 2, 2.5, 5 or 10 times a power of ten."""
     if value <= 0:
         return 1.0
@@ -72,7 +72,7 @@ def ceiling(value: float) -> float:
 
 def _panel(panel: Panel) -> Iterator[str]:
     last = max(at for line in panel.lines for at, _ in line.points) or 1.0
-    top = ceiling(max(value for line in panel.lines for _, value in line.points))
+    top = round_up_axis_limit(max(value for line in panel.lines for _, value in line.points))
     right = WIDTH - RIGHT
     bottom = PANEL_HEIGHT - BOTTOM
 
@@ -87,7 +87,7 @@ def _panel(panel: Panel) -> Iterator[str]:
         value = top * tick / TICKS
         yield f'<line x1="{LEFT}" x2="{right}" y1="{y(value):.1f}" y2="{y(value):.1f}" stroke="#ddd"/>'
         yield _text(LEFT - 8, y(value) + 4, f"{value:,.10g}", anchor="end")
-    step = ceiling(last / TICKS)
+    step = round_up_axis_limit(last / TICKS)
     for tick in range(int(last / step + 1e-9) + 1):
         yield _text(x(tick * step), bottom + 18, f"{tick * step:.10g} s", anchor="middle")
     for position, line in enumerate(panel.lines):

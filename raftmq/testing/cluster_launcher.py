@@ -1,7 +1,7 @@
 """Starts clusters of real nodes on free ports of this machine.
 
     config = configuration("bench", directory)
-    async with started(LocalCluster(config)) as cluster, connect(cluster.bootstrap) as client:
+    async with running_cluster(LocalCluster(config)) as cluster, connect(cluster.bootstrap) as client:
         ...
         await wait_in_sync(client, "orders")
 
@@ -169,7 +169,7 @@ def with_nodes(cluster: str, nodes: tuple[NodeEntry, ...], pattern: ClusterConfi
 
 
 @asynccontextmanager
-async def started(cluster: Cluster) -> AsyncIterator[Cluster]:
+async def running_cluster(cluster: Cluster) -> AsyncIterator[Cluster]:
     """Start all nodes, and wait until they have formed a cluster. Kills the nodes when the context ends."""
     try:
         for node in cluster.nodes:

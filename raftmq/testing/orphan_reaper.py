@@ -19,7 +19,7 @@ _VARIABLE = "CHAOS_RUN_MARK"
 
 
 @contextmanager
-def orphans_reaped() -> Iterator[None]:
+def reap_orphans_on_death() -> Iterator[None]:
     """If this process dies within the block, kill the processes that it has started there, and their descendants."""
     mark = secrets.token_hex(16)
     command = [sys.executable, "-I", "-S", __file__, mark]
@@ -32,7 +32,7 @@ def orphans_reaped() -> Iterator[None]:
             reaper.kill()
 
 
-def marked(environment: dict[str, str]) -> dict[str, str]:
+def with_reaper_mark(environment: dict[str, str]) -> dict[str, str]:
     """Add the mark to the environment of a process that inherits none."""
     return environment | {_VARIABLE: os.environ.get(_VARIABLE, "")}
 

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from raftmq.node.object_store.options import StoreOptions
-from raftmq.testing.orphan_reaper import marked
+from raftmq.testing.orphan_reaper import with_reaper_mark
 
 PORT_COUNT = 8
 BUCKET = "raftmq"
@@ -77,7 +77,7 @@ def running_seaweedfs(weed: str, directory: Path, ports: Sequence[int]) -> Itera
     environment = {"HOME": str(directory), "AWS_EC2_METADATA_DISABLED": "true", "WEED_MASTER_VOLUME_GROWTH_COPY_1": "1"}
     with (
         (directory / "log").open("ab") as log,
-        subprocess.Popen(command, cwd=directory, env=marked(environment), stdout=log, stderr=log) as process,  # noqa: S603
+        subprocess.Popen(command, cwd=directory, env=with_reaper_mark(environment), stdout=log, stderr=log) as process,  # noqa: S603
     ):
         try:
             server = SeaweedFs(f"http://127.0.0.1:{ports[0]}", process.pid)

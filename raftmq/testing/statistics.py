@@ -102,7 +102,7 @@ def slope(points: Sequence[Point]) -> float:
     return over / sum((at - mean_at) ** 2 for at, _ in points)
 
 
-def risen(before: Mapping[int, int], after: Mapping[int, int]) -> int:
+def total_increase(before: Mapping[int, int], after: Mapping[int, int]) -> int:
     """Return the total increase of monotonic counters, over the keys that are in both `before` and `after`."""
     return sum(after[key] - value for key, value in before.items() if key in after)
 

@@ -16,7 +16,7 @@ class Repeat:
     times: int = 1
 
     async def run(self, signals: Signals) -> tuple[str, object]:
-        await signals.started()
+        await signals.wait_for_start()
         if self.fails:
             raise ValueError("as asked")
         await signals.ending.wait()

@@ -11,7 +11,7 @@ import pytest
 from raftmq.cli.command_runner import DEFAULT_CONFIG, Target
 from raftmq.cli.commands.bench import failover, idle_partitions, restart, soak
 from raftmq.cli.commands.bench.failover import Victim
-from raftmq.cli.commands.bench.load_generators import Setting
+from raftmq.cli.commands.bench.load_generators import LoadSettings
 from raftmq.cli.commands.bench.queue import QueueBenchmark
 from raftmq.cli.commands.bench.single_requests import CallsBenchmark
 from raftmq.cli.commands.bench.target_cluster import bench_cluster
@@ -88,7 +88,7 @@ async def test_request_queue_failover_restart_and_soak_benchmarks_pass_over_tls(
         assert killed.figures[-1].value > 0
         restarted = await restart.measure(stage, FLOORS, 1, size=1000, partitions=2)
         assert restarted.passed, restarted.checks
-        soaked = await soak.measure(stage, FLOORS, Setting(2, 1, 100, 100, 2, Acks.ALL, 1.0, None), keep=1_000_000)
+        soaked = await soak.measure(stage, FLOORS, LoadSettings(2, 1, 100, 100, 2, Acks.ALL, 1.0, None), keep=1_000_000)
         # Who was just killed and came back may be elected again, or be given back what it led.
         assert [check for check in soaked.checks if not check.passed and "election" not in check.name] == []
         assert [figure.unit for figure in soaked.figures] == ["records/s", "MB/s", "", "MB", "MB/min"]

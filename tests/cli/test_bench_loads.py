@@ -16,10 +16,16 @@ from raftmq.cli.command_runner import DEFAULT_CONFIG, Target
 from raftmq.cli.commands.bench import consume, end_to_end, failover, idle_partitions, latency, produce, restart, soak
 from raftmq.cli.commands.bench.failover import Kill, Victim
 from raftmq.cli.commands.bench.latency import SequentialLoad
-from raftmq.cli.commands.bench.load_generators import ConsumeLoad, ProduceLoad, ProduceResults, Setting, together
-from raftmq.cli.commands.bench.load_processes import Signals, Worker, run_all, working
+from raftmq.cli.commands.bench.load_generators import (
+    ConsumeLoad,
+    LoadSettings,
+    ProduceLoad,
+    ProduceResults,
+    merge_results,
+)
+from raftmq.cli.commands.bench.load_processes import Signals, Worker, run_all, run_workers
 from raftmq.cli.commands.bench.resource_usage import Usage
-from raftmq.cli.commands.bench.target_cluster import BenchCluster, bench_cluster, configuration, counted
+from raftmq.cli.commands.bench.target_cluster import BenchCluster, bench_cluster, check_record_count, configuration
 from raftmq.cli.commands.bench.typical_app import BATCH_RECORDS, CALLERS, PlainProgram
 from raftmq.cli.exit_codes import CommandError
 from raftmq.client import Acks
@@ -41,7 +47,7 @@ class InProcessSignals(Signals):
         ours, _ = multiprocessing.Pipe()
         super().__init__(ours)
 
-    async def started(self) -> None:
+    async def wait_for_start(self) -> None:
         return
 
 
@@ -51,12 +57,12 @@ async def stage(cluster: Cluster) -> AsyncIterator[BenchCluster]:
         yield stage
 
 
-def setting(**changes: Any) -> Setting:
+def setting(**changes: Any) -> LoadSettings:
     chosen = {
         "partitions": 2, "producers": 1, "size": 16, "batch": 10, "in_flight": 2, "acks": Acks.ALL, "seconds": None,
         "records": 95,
     }  # fmt: skip
-    return Setting(**{**chosen, **changes})
+    return LoadSettings(**{**chosen, **changes})
 
 
 def load(cluster: Cluster, pause_seconds: float = 0.0, **changes: Any) -> ProduceLoad:
@@ -118,7 +124,7 @@ def test_merged_bench_producer_results_sum_the_counts_and_keep_the_earliest_star
     one = ProduceResults(5, [Sample(0, 6, 1, 10)], 10, 0)
     two = ProduceResults(4, [Sample(1, 7, 1, 20)], 20, 3)
     two.failures["X"] += 3
-    both = together([one, two])
+    both = merge_results([one, two])
     assert (both.began, both.acknowledged, both.unknown, len(both.samples)) == (4, 30, 3, 2)
     assert dict(both.failures) == {"X": 3}
 
@@ -190,9 +196,9 @@ async def test_soak_benchmark_counts_elections_and_fails_on_any(stage: BenchClus
 
 def test_soak_benchmark_reports_node_memory_growth_and_caps_its_warm_up_at_60_seconds() -> None:
     nodes = [Usage(f"node {n}", 0.5, 1, n * 1_000_000, 1, -n * 100_000.0, 0) for n in (1, 2)]
-    assert [(figure.value, figure.unit) for figure in soak._memory(nodes)] == [(2, "MB"), (-0.1, "MB/min")]
-    assert soak._memory([]) == ()
-    assert [produce.warm_up(setting(seconds=seconds)) for seconds in (10, 600, None)] == [2, 60, 0]
+    assert [(figure.value, figure.unit) for figure in soak._memory_figures(nodes)] == [(2, "MB"), (-0.1, "MB/min")]
+    assert soak._memory_figures([]) == ()
+    assert [produce.warm_up_seconds(setting(seconds=seconds)) for seconds in (10, 600, None)] == [2, 60, 0]
 
 
 async def test_end_to_end_benchmark_consumers_each_read_all_records(stage: BenchCluster) -> None:
@@ -224,10 +230,10 @@ async def test_benchmark_fails_if_no_record_was_acknowledged(stage: BenchCluster
 async def test_bench_count_check_fails_on_missing_or_extra_records(stage: BenchCluster, cluster: Cluster) -> None:
     cluster.create("orders", partitions=2)
     await load(cluster).run(InProcessSignals())
-    assert (await counted(stage, "orders", 95, 0)).passed
-    assert (await counted(stage, "orders", 90, 5)).passed
-    assert not (await counted(stage, "orders", 96, 0)).passed
-    assert not (await counted(stage, "orders", 90, 4)).passed
+    assert (await check_record_count(stage, "orders", 95, 0)).passed
+    assert (await check_record_count(stage, "orders", 90, 5)).passed
+    assert not (await check_record_count(stage, "orders", 96, 0)).passed
+    assert not (await check_record_count(stage, "orders", 90, 4)).passed
 
 
 async def test_failover_restart_and_idle_benchmarks_reject_a_remote_cluster(
@@ -245,7 +251,7 @@ async def test_failover_restart_and_idle_benchmarks_reject_a_remote_cluster(
 def test_failover_benchmark_measures_produce_pauses_separately_for_kills_and_restarts() -> None:
     times = [0, 1, 1.5, 2, 2.1, 2.2, 3.2, 3.3]
     produced = ProduceResults(0, [Sample(0, at, 0, 1) for at in times])
-    at_kill, at_return = failover.pauses(produced, [Kill(killed_at=1.1, restarted_at=2.15, settled_at=3)])
+    at_kill, at_return = failover.ack_gap_percentiles(produced, [Kill(killed_at=1.1, restarted_at=2.15, settled_at=3)])
     assert at_kill.maximum == 0.5
     assert at_return.maximum == 1.0
 
@@ -255,7 +261,7 @@ def test_failover_benchmark_measures_produce_pauses_separately_for_kills_and_res
 
 async def test_bench_workers_run_in_separate_processes_and_return_results() -> None:
     loads: Sequence[Repeat] = [Repeat("a"), Repeat("b")]
-    async with working(loads) as workers:
+    async with run_workers(loads) as workers:
         assert len({worker.pid for worker in workers} | {os.getpid()}) == 3
         for worker in workers:
             worker.end({"x": 1})
@@ -263,19 +269,19 @@ async def test_bench_workers_run_in_separate_processes_and_return_results() -> N
 
 
 async def test_bench_worker_result_may_exceed_the_pipe_buffer() -> None:
-    async with working([Repeat("a", times=10_000_000)]) as workers:
+    async with run_workers([Repeat("a", times=10_000_000)]) as workers:
         workers[0].end()
         assert await run_all(workers) == [("a" * 10_000_000, None)]
 
 
 async def test_bench_worker_exception_is_reported() -> None:
-    async with working([Repeat("a", fails=True)]) as workers:
+    async with run_workers([Repeat("a", fails=True)]) as workers:
         with pytest.raises(CommandError, match="ValueError: as asked"):
             await run_all(workers)
 
 
 async def test_killed_bench_worker_is_reported_with_its_exit_status() -> None:
-    async with working([Repeat("a")]) as (worker,):
+    async with run_workers([Repeat("a")]) as (worker,):
         worker.begin()
         worker.raise_if_dead()
         os.kill(worker.pid, signal.SIGKILL)
@@ -288,7 +294,7 @@ async def test_killed_bench_worker_is_reported_with_its_exit_status() -> None:
 
 async def test_bench_workers_exit_when_their_context_ends() -> None:
     worker: Worker[Any]
-    async with working([Repeat("a")]) as (worker,):
+    async with run_workers([Repeat("a")]) as (worker,):
         pid = worker.pid
     with pytest.raises(ProcessLookupError):
         os.kill(pid, 0)

@@ -31,7 +31,7 @@ def test_overload_benchmark_scenario_fails_and_names_a_measurement_beyond_its_th
 ) -> None:
     assert Cell(Protocol.GRPC, Scenario.TENFOLD, **{measurement: at_goal}).passed
     cell = Cell(Protocol.GRPC, Scenario.TENFOLD, **{measurement: beyond})
-    assert (cell.passed, cell.misses) == (False, [measurement])
+    assert (cell.passed, cell.missed_goals) == (False, [measurement])
 
 
 def test_overload_benchmark_scenario_that_recorded_an_error_does_not_pass() -> None:

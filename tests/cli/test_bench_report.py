@@ -10,8 +10,8 @@ import pytest
 from rich.console import Console
 
 from raftmq.cli.commands.bench import markdown, resource_usage, suite
-from raftmq.cli.commands.bench.resource_usage import Reading, Usage
-from raftmq.cli.commands.bench.result import Check, Figure, Floor, Latency, Result, number
+from raftmq.cli.commands.bench.resource_usage import ResourceReading, Usage
+from raftmq.cli.commands.bench.result import Check, Figure, Floor, Latency, Result, format_number
 from raftmq.cli.exit_codes import CommandError
 from raftmq.testing import charts
 from raftmq.testing.charts import Line, Panel
@@ -48,14 +48,14 @@ def test_benchmark_throughput_and_latency_are_reported_as_ratios_to_the_machines
     figure = result().figures[0]
     latency = result().latencies[0]
     assert (figure.ratio, latency.ratio) == (0.5, 2.0)
-    assert figure.against == "0.50 of bare calls (3,000 records/s)"
-    assert latency.against == "2.00 of echo (2 ms)"
+    assert figure.baseline_comparison == "0.50 of bare calls (3,000 records/s)"
+    assert latency.baseline_comparison == "2.00 of echo (2 ms)"
 
 
 def test_bench_figure_without_a_baseline_has_no_ratio() -> None:
-    assert (Figure("x", 1, "s").ratio, Figure("x", 1, "s").against) == (None, "")
+    assert (Figure("x", 1, "s").ratio, Figure("x", 1, "s").baseline_comparison) == (None, "")
     assert Figure("x", 1, "s", Floor("nothing", 0)).ratio is None
-    assert Latency("x", Percentiles(1, 1, 1, 1)).against == ""
+    assert Latency("x", Percentiles(1, 1, 1, 1)).baseline_comparison == ""
 
 
 def test_bench_table_shows_figures_ratios_and_checks() -> None:
@@ -80,7 +80,7 @@ def test_bench_json_includes_ratios_and_round_trips() -> None:
     ("value", "text"), [(0.0, "0"), (3.0, "3"), (1.234, "1.23"), (45.67, "45.7"), (12345.6, "12,346")]
 )
 def test_bench_numbers_are_rounded_to_significant_digits(value: float, text: str) -> None:
-    assert number(value) == text
+    assert format_number(value) == text
 
 
 # -- chart -------------------------------------------------------------------------------------------------------
@@ -112,7 +112,7 @@ def test_empty_bench_chart_says_nothing_was_measured() -> None:
     ("value", "top"), [(0, 1), (0.3, 0.5), (1, 1), (1.1, 2), (230, 250), (251, 500), (9000, 10000)]
 )
 def test_benchmark_chart_axis_maximum_is_rounded_up_to_a_round_number(value: float, top: float) -> None:
-    assert charts.ceiling(value) == pytest.approx(top)
+    assert charts.round_up_axis_limit(value) == pytest.approx(top)
 
 
 # -- README ------------------------------------------------------------------------------------------------------
@@ -134,7 +134,7 @@ def test_markdown_document_without_bench_markers_is_rejected(text: str) -> None:
 
 
 def test_bench_summary_has_one_row_per_benchmark() -> None:
-    lines = markdown.summary([("produce", result())], "a machine", "a note", "a day").splitlines()
+    lines = markdown.format_summary_table([("produce", result())], "a machine", "a note", "a day").splitlines()
     assert lines[2] == "| produce | acknowledged 1,500 records/s | 4 / 6 |"
     assert lines[-1] == "Measured on a day, in one run, on a machine; a note."
 
@@ -150,7 +150,7 @@ def test_bench_markdown_row_shows_throughput_ratios_latency_and_node_resource_us
 
 
 def test_bench_markdown_table_escapes_pipes_in_cells() -> None:
-    lines = markdown.document([result()], "a machine", "a note", "a day", "1.0").splitlines()
+    lines = markdown.format_report([result()], "a machine", "a note", "a day", "1.0").splitlines()
     assert lines[0] == "These results of raftmq 1.0 were measured in one run on a day, on a machine; a note."
     assert {line.count("|") for line in lines[2:]} == {len(markdown.COLUMNS) + 1}
 
@@ -166,7 +166,7 @@ def test_bench_machine_description_names_python_and_the_core_count() -> None:
 
 
 def test_bench_suite_includes_every_kind_of_benchmark() -> None:
-    names = [name for name, _ in suite.selection(20, 30, 1000, 1000)]
+    names = [name for name, _ in suite.suite_benchmarks(20, 30, 1000, 1000)]
     assert len(names) == len(set(names))
     for family in ("1 KB", "concurrent", "backlog", "one record", "callers", "queue", "killed", "idle", "restart"):
         assert any(family in name for name in names)
@@ -182,7 +182,7 @@ def test_resource_usage_reads_cpu_and_memory_of_a_process() -> None:
 
 
 def test_bench_resource_samples_are_summarized_as_cpu_share_memory_and_bytes_written() -> None:
-    readings = [Reading(10, 1.0, 100, 5), Reading(12, 2.0, 300, 5), Reading(14, 3.0, 200, 25)]
+    readings = [ResourceReading(10, 1.0, 100, 5), ResourceReading(12, 2.0, 300, 5), ResourceReading(14, 3.0, 200, 25)]
     found = resource_usage.summarise("node 1", readings)
     assert (found.cpu_share, found.memory_first, found.memory_max, found.memory_last) == (0.5, 100, 300, 200)
     assert found.written_bytes == 20
@@ -192,7 +192,7 @@ def test_bench_resource_samples_are_summarized_as_cpu_share_memory_and_bytes_wri
 
 def test_benchmark_memory_growth_rate_ignores_samples_from_the_warm_up_period() -> None:
     sizes = [100, 200, 300, 310, 320, 330]
-    readings = [Reading(10.0 + at, at, size, 0) for at, size in enumerate(sizes)]
+    readings = [ResourceReading(10.0 + at, at, size, 0) for at, size in enumerate(sizes)]
     found = resource_usage.summarise("node 1", readings, warm_up=2.0)
     assert found.memory_slope == pytest.approx(10 * 60)
     assert (found.memory_first, found.memory_last, found.cpu_share) == (100, 330, 1.0)
@@ -200,7 +200,7 @@ def test_benchmark_memory_growth_rate_ignores_samples_from_the_warm_up_period() 
 
 
 async def test_bench_resource_monitor_reports_memory_of_a_live_pid_and_omits_a_missing_pid() -> None:
-    async with resource_usage.watching({"me": os.getpid(), "nobody": 2**22 + 1}) as watch:
+    async with resource_usage.watch_processes({"me": os.getpid(), "nobody": 2**22 + 1}) as watch:
         pass
     (mine,) = watch.usage()
     assert mine.name == "me"

@@ -24,8 +24,8 @@ def table(
     reader = CsvTable(key, delimiter, exact=exact)
     lines = Lines(ReadOptions(is_text=True, exact=exact), lambda _: None)
     data = data.encode() if isinstance(data, str) else data
-    found = [row for some in lines.feed(data) for line in some for row in reader.take(line)]
-    return found + [row for some in lines.end() for line in some for row in reader.take(line)] + reader.end()
+    found = [row for some in lines.feed(data) for line in some for row in reader.feed_line(line)]
+    return found + [row for some in lines.end() for line in some for row in reader.feed_line(line)] + reader.end()
 
 
 @pytest.mark.parametrize("key", ["id", None])
@@ -110,7 +110,7 @@ def test_csv_row_is_returned_as_soon_as_its_line_is_read() -> None:
     for header, row in ((b"id,name", b"1,x"), (b"id;name", b"1;x"), (b"id, name", b"1, x"), (b"id", b"1")):
         for key in ("id", None):
             reader = CsvTable(key)
-            assert [len(reader.take(line)) for line in (header, row, row)] == [0, 1, 1]
+            assert [len(reader.feed_line(line)) for line in (header, row, row)] == [0, 1, 1]
 
 
 def test_csv_column_names_may_span_lines() -> None:
@@ -216,7 +216,7 @@ def test_csv_dialect_detection_never_changes_the_rows_of_plain_csv_without_a_war
     notes: list[str] = []
     reader = CsvTable(note=notes.append)
     try:
-        found = [row for line in text.encode().split(b"\n") for row in reader.take(line)] + reader.end()
+        found = [row for line in text.encode().split(b"\n") for row in reader.feed_line(line)] + reader.end()
     except RowError:
         return
     assert notes or [row for row in found if any(row.values())] == [row for row in before if any(row.values())]
@@ -251,5 +251,5 @@ def test_inconsistent_tsv_quoting_needs_the_quoting_option() -> None:
         table(text)
     assert error.value.line == 3
     reader = CsvTable(quoting="none")
-    found = [row["title"] for line in text.encode().splitlines() for row in reader.take(line)]
+    found = [row["title"] for line in text.encode().splitlines() for row in reader.feed_line(line)]
     assert found == ['"Up"', '"Up" and away']

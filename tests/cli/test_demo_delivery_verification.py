@@ -34,7 +34,7 @@ def failed(
     rows: int = 4,
 ) -> dict[str, str]:
     """Checks that do not hold, with their evidence."""
-    found = delivery_verification.judge(rows, sent, read, replicas, [1, 2, 3])
+    found = delivery_verification.verify_delivery(rows, sent, read, replicas, [1, 2, 3])
     return {check.name: check.evidence for check in found if not check.passed}
 
 

@@ -91,7 +91,7 @@ def test_demo_exit_code_shows_whether_its_checks_passed(
     data = tmp_path / "demo"
     data.mkdir()
     monkeypatch.setattr(command, "Demo", Demo)
-    monkeypatch.setattr(command, "_starting", starting)
+    monkeypatch.setattr(command, "_start_nodes", starting)
     ended = CliRunner().invoke(build(), ["demo", "--input", str(rows), "--directory", str(data), "--json"])
     assert ended.exit_code == code
     assert json.loads(ended.stdout)["passed"] is (code == 0)

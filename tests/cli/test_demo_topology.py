@@ -26,7 +26,7 @@ def pattern(nodes: int) -> ClusterConfig:
 
 def test_demo_config_copies_ports_racks_and_timeouts_but_not_hosts_or_data_directories(tmp_path: Path) -> None:
     real = pattern(3)
-    demo = command.topology(real, tmp_path)
+    demo = command.demo_config(real, tmp_path)
     assert [(n.id, n.client_port, n.peer_port, n.http_port, n.rack) for n in demo.nodes] == [
         (n.id, n.client_port, n.peer_port, n.http_port, n.rack) for n in real.nodes
     ]
@@ -41,19 +41,19 @@ def test_demo_picks_new_ports_if_one_is_in_use(tmp_path: Path) -> None:
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", real.nodes[1].peer_port))
         taken.listen()
-        demo = command.topology(real, tmp_path)
+        demo = command.demo_config(real, tmp_path)
     ports = {(n.client_port, n.peer_port, n.http_port) for n in demo.nodes}
     assert not ports & {(n.client_port, n.peer_port, n.http_port) for n in real.nodes}
 
 
 @pytest.mark.parametrize("of", [None, 1])
 def test_demo_uses_three_nodes_if_the_config_has_fewer(of: int | None, tmp_path: Path) -> None:
-    demo = command.topology(pattern(of) if of else None, tmp_path)
+    demo = command.demo_config(pattern(of) if of else None, tmp_path)
     assert [n.id for n in demo.nodes] == [1, 2, 3]
 
 
 def test_demo_clears_the_directory_of_an_earlier_demo(tmp_path: Path) -> None:
-    (tmp_path / "cluster.yml").write_text(config.dump(command.topology(None, tmp_path)))
+    (tmp_path / "cluster.yml").write_text(config.dump(command.demo_config(None, tmp_path)))
     (tmp_path / "n1").mkdir()
     command.clear(tmp_path)
     assert list(tmp_path.iterdir()) == []

@@ -63,7 +63,7 @@ async def test_node_imports_its_http_modules_only_on_the_first_request(
     entry = cluster_launcher.entry(1, tmp_path, (client, peer, http), sqs_port=sqs)
     cluster = LocalCluster(ClusterConfig(cluster="c", nodes=(entry,)))
     (node,) = cluster.nodes
-    async with cluster_launcher.started(cluster):
+    async with cluster_launcher.running_cluster(cluster):
         assert "raftmq.server.main" in loaded()
         assert among(loaded(), OF_NOBODY | OF_THE_HTTP_PORT | NOT_OF_NODES) == set()
         answers = await asyncio.gather(*(ask(http, get(path)) for path in ("/healthz", "/metrics", "/")))

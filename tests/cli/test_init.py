@@ -112,7 +112,7 @@ def test_up_offers_to_create_cluster_yml_at_a_terminal(tmp_path: Path, answer: b
     """The test stops before the nodes start, because their ports may be in use."""
     script = (
         "from pathlib import Path; from raftmq.cli import exit_codes; from raftmq.cli.commands import init\n"
-        "try: init.offer(Path('cluster.yml'))\n"
+        "try: init.offer_to_create_config(Path('cluster.yml'))\n"
         "except exit_codes.CommandError as rejection: raise SystemExit(rejection.code)\n"
     )
     terminal, end = pty.openpty()

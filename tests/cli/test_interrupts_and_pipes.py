@@ -173,7 +173,7 @@ async def test_cancelled_produce_does_not_wait_for_the_delivery_timeout(
         task.cancel()
         with pytest.raises(asyncio.CancelledError):
             await task
-    assert (sending.acknowledged, sending.unsettled) == (0, 2)
+    assert (sending.acknowledged, sending.unsettled_count) == (0, 2)
 
 
 # -- questions without an answer -----------------------------------------------------------------------------------
@@ -187,7 +187,7 @@ async def test_cli_admin_call_timeout_reports_the_first_no_leader_error_not_late
     cluster.script("ListTopics", *[Fault(refuse=error) for error in (NoLeader("no quorum"), down, down, down)])
 
     async def look_up() -> None:
-        async with Target(cluster.addresses, Path()).look_up() as client:
+        async with Target(cluster.addresses, Path()).lookup_client() as client:
             asking = asyncio.create_task(client.admin.list_topics())
             await cluster.called("ListTopics", 3)
             asking.cancel()

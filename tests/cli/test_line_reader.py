@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from raftmq.cli.exit_codes import CommandError
-from raftmq.cli.input.line_reader import CHUNK_BYTES, chunks, read_lines
+from raftmq.cli.input.line_reader import CHUNK_BYTES, read_chunks, read_lines
 from raftmq.cli.input.line_splitter import ReadOptions
 
 pytestmark = pytest.mark.extended
@@ -38,7 +38,7 @@ async def test_gzip_input_is_decompressed_unless_it_is_read_as_raw_bytes(tmp_pat
 
 def test_gzip_bomb_input_is_decompressed_in_bounded_chunks() -> None:
     packed = io.BytesIO(gzip.compress(bytes(50 * CHUNK_BYTES), 9))
-    sizes = [len(chunk) for chunk in chunks(packed.read, unpacks=True)]
+    sizes = [len(chunk) for chunk in read_chunks(packed.read, unpacks=True)]
     assert sum(sizes) == 50 * CHUNK_BYTES
     assert max(sizes) <= CHUNK_BYTES
 

@@ -9,7 +9,7 @@ from hypothesis import example, given, seed, settings
 from hypothesis import strategies as st
 
 from raftmq.cli.input import line_splitter
-from raftmq.cli.input.line_splitter import LINE_BYTES_MAX, Lines, ReadOptions, RowError, check_utf8, encoding_of
+from raftmq.cli.input.line_splitter import LINE_BYTES_MAX, Lines, ReadOptions, RowError, canonical_encoding, check_utf8
 
 PLAIN = ReadOptions()
 TEXT = ReadOptions(is_text=True)
@@ -104,7 +104,7 @@ def test_piped_cli_input_keeps_carriage_returns_unless_it_has_a_bom_or_an_explic
 @pytest.mark.parametrize("encoding", ["cp1252", "utf-16-le", "shift_jis", "utf-8"])
 def test_input_is_decoded_with_the_given_encoding(encoding: str) -> None:
     text = "ひ" if encoding == "shift_jis" else "Köln"
-    reading = ReadOptions(encoding_of(encoding))
+    reading = ReadOptions(canonical_encoding(encoding))
     assert lines(f"{text}\r\n{text}".encode(encoding), reading, 1)[0] == [text.encode()] * 2
 
 
@@ -155,4 +155,4 @@ def test_long_first_input_line_is_scanned_only_once(monkeypatch: pytest.MonkeyPa
 @pytest.mark.parametrize("name", ["rot13", "base64", "utf-7", "unicode_escape", "nonsense"])
 def test_unknown_or_non_text_encoding_is_rejected(name: str) -> None:
     with pytest.raises(LookupError):
-        encoding_of(name)
+        canonical_encoding(name)

@@ -16,7 +16,7 @@ from raftmq.cli import local_cluster
 from raftmq.cli.local_cluster import LocalCluster, SupervisorError
 from raftmq.common.ids import NodeId
 from raftmq.config import Address, ClusterConfig, NodeEntry, Timeouts
-from raftmq.testing.chaos.faults.processes import stopped
+from raftmq.testing.chaos.faults.processes import wait_until_stopped
 from raftmq.testing.cluster_launcher import free_ports
 
 pytestmark = pytest.mark.extended
@@ -167,8 +167,12 @@ async def test_local_cluster_reports_a_node_that_was_started_with_another_config
     copy = tmp_path / "copy.yml"
     copy.write_text(cluster.config_file.read_text())
     other = LocalCluster(cluster.config, config_file=copy, python=cluster.python)
-    assert (other.running, other.elsewhere(N1), other.elsewhere(N2)) == ((), str(cluster.config_file), None)
-    assert cluster.elsewhere(N1) is None
+    assert (other.running, other.other_config_file(N1), other.other_config_file(N2)) == (
+        (),
+        str(cluster.config_file),
+        None,
+    )
+    assert cluster.other_config_file(N1) is None
 
 
 async def test_stale_or_invalid_pid_file_is_ignored_and_removed(cluster: LocalCluster) -> None:
@@ -212,7 +216,7 @@ async def test_paused_node_counts_as_running_and_can_be_stopped(cluster: LocalCl
     await cluster.start(N1)
     await cluster.wait_answering(N1)
     cluster.pause(N1)
-    while await stopped({"node": cluster.pid(N1)}) != {"node": "T"}:  # a signal takes effect asynchronously
+    while await wait_until_stopped({"node": cluster.pid(N1)}) != {"node": "T"}:  # a signal takes effect asynchronously
         assert cluster.running == (N1,)
     assert cluster.running == (N1,)
     with pytest.raises(SupervisorError, match=r"node 1 is not ready after \d+ s"):

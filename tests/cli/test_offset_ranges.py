@@ -15,7 +15,7 @@ def test_consecutive_offsets_are_merged_into_ranges_in_any_order() -> None:
     assert places.describe("jobs", 0) == " at offset 7"
     assert places.describe("mails", 0) == ""
     assert places.partitions("jobs") == [0, 1]
-    assert [(place["partition"], place["first_offset"], place["last_offset"]) for place in places.document()] == [
+    assert [(place["partition"], place["first_offset"], place["last_offset"]) for place in places.to_json()] == [
         (0, 7, 7), (1, 3, 7), (1, 9, 9)
     ]  # fmt: skip
 
@@ -27,7 +27,7 @@ def test_long_list_of_offset_ranges_is_truncated_except_in_json() -> None:
     assert (
         places.describe("jobs", 0) == " at offsets 0, 2, 4, 6, 8, 10, 12, 14, 16, 18 and 1,990 more, which --json lists"
     )
-    assert len(places.document()) == 2_000 > RUNS_SHOWN
+    assert len(places.to_json()) == 2_000 > RUNS_SHOWN
 
 
 def test_thousands_of_consecutive_offsets_print_as_one_range() -> None:

@@ -16,7 +16,7 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from raftmq.cli.push.endpoint import Endpoint, Result, origin_of, proxy_for, retry_after_ms
+from raftmq.cli.push.endpoint import Endpoint, PushResult, origin_of, proxy_for, retry_after_ms
 from raftmq.cli.push.signing import SigningSecrets, headers_of, webhook_id
 from raftmq.cli.push.tls import TlsFiles
 from raftmq.cli.push.worker import LINES_PER_MINUTE, Pusher, RateLimitedLog
@@ -142,7 +142,7 @@ async def replying(data: bytes, *, closes: bool = False, is_endless: bool = Fals
         yield f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}/?token=private"
 
 
-async def post(url: str, timeout_ms: int = 60_000) -> Result:
+async def post(url: str, timeout_ms: int = 60_000) -> PushResult:
     async with Endpoint(url, timeout_ms, TLS) as endpoint:
         return await endpoint.post(b"the body", {})
 
@@ -234,13 +234,13 @@ def test_webhook_push_forwards_encoding_trace_and_routing_key_headers_without_he
     assert not headers_of(message(headers=invalid), [], 0, "").keys() & valid.keys()
 
 
-async def push(count: int, respond: Callable[[float, bytes], Result]) -> tuple[list[float], list[bytes]]:
+async def push(count: int, respond: Callable[[float, bytes], PushResult]) -> tuple[list[float], list[bytes]]:
     """Deliver messages eight at a time in virtual time, to a receiver that gets the seconds so far and the body.
 
     Return the times of the requests, and the bodies of the messages that lost an attempt.
     """
 
-    async def post(body: bytes, _headers: object) -> Result:
+    async def post(body: bytes, _headers: object) -> PushResult:
         times.append(loop.time() - began)
         await asyncio.sleep(0.01)
         return respond(loop.time() - began, body)
@@ -263,14 +263,16 @@ async def push(count: int, respond: Callable[[float, bytes], Result]) -> tuple[l
 
 @pytest.mark.parametrize("per_s", [0.2, 2, 100])
 @pytest.mark.parametrize(
-    "rejection", [Result(429, "", 1_000), Result(429, ""), Result(503, "", 1_000), Result(503, "")], ids=str
+    "rejection",
+    [PushResult(429, "", 1_000), PushResult(429, ""), PushResult(503, "", 1_000), PushResult(503, "")],
+    ids=str,
 )
 async def test_webhook_push_slows_to_a_rate_limited_endpoint_and_fails_no_message(
-    per_s: float, rejection: Result
+    per_s: float, rejection: PushResult
 ) -> None:
-    def respond(seconds: float, _body: bytes) -> Result:
+    def respond(seconds: float, _body: bytes) -> PushResult:
         taken[window := seconds // max(1, 1 / per_s)] += 1
-        return Result(200, "") if taken[window] <= max(1, per_s) else rejection
+        return PushResult(200, "") if taken[window] <= max(1, per_s) else rejection
 
     taken = Counter[float]()
     times, failed = await push(300, respond)
@@ -279,12 +281,12 @@ async def test_webhook_push_slows_to_a_rate_limited_endpoint_and_fails_no_messag
 
 @pytest.mark.parametrize("status", [502, 503, 504])
 async def test_webhook_push_backs_off_during_an_endpoint_outage_and_recovers_after_it(status: int) -> None:
-    times, failed = await push(1_000, lambda seconds, _: Result(status if seconds < 300 else 200, ""))
+    times, failed = await push(1_000, lambda seconds, _: PushResult(status if seconds < 300 else 200, ""))
     assert (failed, sum(seconds < 300 for seconds in times) < 40, times[-1] < 600) == ([], True, True)
 
 
 async def test_webhook_push_gives_up_only_on_the_message_that_always_gets_http_504() -> None:
-    assert (await push(50, lambda _, body: Result(504 if body == b"7" else 200, "")))[1] == [b"7"]
+    assert (await push(50, lambda _, body: PushResult(504 if body == b"7" else 200, "")))[1] == [b"7"]
 
 
 async def test_webhook_push_error_says_whether_the_request_timed_out_or_the_connection_was_refused(

@@ -101,7 +101,7 @@ def test_invalid_csv_row_is_rejected_with_the_reason(text: bytes, key: str | Non
 def test_unterminated_quoted_csv_field_is_rejected() -> None:
     parse = CsvTable()
     for line in (b"a", b'"x', b"y"):
-        assert parse.take(line) == []
+        assert parse.feed_line(line) == []
     with pytest.raises(RowError, match="ends within a quoted field, in a row that begins in line 2"):
         parse.end()
 
@@ -117,11 +117,11 @@ def test_stray_csv_quote_is_detected_early_in_linear_time(
         read += sum(map(len, given))
         return fields(given, dialect)
 
-    fields = module._fields
-    monkeypatch.setattr(module, "_fields", counted)
+    fields = module._parse_first_row
+    monkeypatch.setattr(module, "_parse_first_row", counted)
     monkeypatch.setattr(module, "ROW_BYTES_MAX", 5_000)
     parse = CsvTable()
-    assert not any(parse.take(line) for line in (b"a,b", b'1,"x', *[b"1,2,3"] * 999))
+    assert not any(parse.feed_line(line) for line in (b"a,b", b'1,"x', *[b"1,2,3"] * 999))
     with pytest.raises(RowError, match="more than 5,000 bytes within quotes, in a row that begins in line 2"):
-        parse.take(b"1,2,3")
+        parse.feed_line(b"1,2,3")
     assert read < 10_000

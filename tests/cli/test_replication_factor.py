@@ -43,7 +43,7 @@ async def lower_in_a_terminal(cluster: Cluster, topic: str, answer: bytes, *opti
 
 
 def create_groups_topic(cluster: Cluster) -> None:
-    (leader,) = (core for core in cluster.sim.assemblies if core.replicas.leads(0))
+    (leader,) = (core for core in cluster.sim.node_cores if core.replicas.leads(0))
     cluster.sim.finish(cluster.sim.nodes[leader.me.node].process, leader.controller.ensure_groups_topic(10_000))
     cluster.pass_time(3)
 

@@ -88,10 +88,10 @@ def test_cluster_status_is_degraded_and_quotes_the_reason_that_an_unready_node_r
 
 def test_cluster_status_explains_an_unready_restarted_node_as_not_yet_admitted_to_the_cluster() -> None:
     process = ServerDescription(3, "0.1.0", 6, boot_count=1, max_message_bytes=1, max_batch_bytes=1)
-    assert status_formatting.unready(node(3), process) == ()
-    (why,) = status_formatting.unready(node(3), replace(process, boot_count=2))
+    assert status_formatting.unready_reasons(node(3), process) == ()
+    (why,) = status_formatting.unready_reasons(node(3), replace(process, boot_count=2))
     assert "has not been admitted to the cluster" in why
-    assert status_formatting.unready(node(3), replace(process, boot_count=2, unready=("it says why",))) == (
+    assert status_formatting.unready_reasons(node(3), replace(process, boot_count=2, unready=("it says why",))) == (
         "it says why",
     )
 
@@ -290,18 +290,18 @@ def test_topic_whose_replication_factor_is_changing_is_displayed_with_both_repli
 
 def test_status_shows_a_recovering_replica_as_out_of_sync() -> None:
     behind = partition(0, in_sync=(1, 2))
-    assert [with_partition(behind).returning("orders", behind, number) for number in (1, 2, 3)] == [
+    assert [with_partition(behind).out_of_sync_reason("orders", behind, number) for number in (1, 2, 3)] == [
         "", "", "catching up",
     ]  # fmt: skip
     suspect = replace(GOOD, replicas={**GOOD.replicas, 3: (replica(0, suspect=True),), 2: None})
     whole = partition(0)
-    assert [suspect.returning("orders", whole, number) for number in (1, 2, 3)] == ["", "", "suspect"]
+    assert [suspect.out_of_sync_reason("orders", whole, number) for number in (1, 2, 3)] == ["", "", "suspect"]
     row = dict(
         zip(status_formatting.PARTITION_COLUMNS, status_formatting.partition_row(TOPIC, whole, suspect), strict=True)
     )
     assert (row["in sync"], row["out of sync"]) == ("1 2", "[yellow]3: suspect[/]")
     down = replace(GOOD, replicas={**GOOD.replicas, 3: None})
-    assert down.returning("orders", behind, 3) == "offline"
+    assert down.out_of_sync_reason("orders", behind, 3) == "offline"
     assert status_formatting.partition_row(TOPIC, whole, GOOD)[6] == "-"
 
 

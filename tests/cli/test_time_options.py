@@ -8,7 +8,7 @@ from datetime import UTC, datetime
 
 import pytest
 
-from raftmq.cli.time_options import meant_by, span, time_of
+from raftmq.cli.time_options import format_duration, guess_iso_time, parse_time
 from raftmq.core.records.batch import decode_records
 from tests.cli.conftest import Command
 from tests.support.client.cluster import Cluster
@@ -19,7 +19,7 @@ from tests.support.client.cluster import Cluster
     [(604_800_000, "7d"), (5_400_000, "90m"), (7_200_000, "2h"), (1_000, "1s"), (1_500, "1500 ms"), (0, "0 ms")],
 )
 def test_duration_is_formatted_in_option_syntax(milliseconds: int, expected: str) -> None:
-    assert span(milliseconds) == expected
+    assert format_duration(milliseconds) == expected
 
 
 @pytest.mark.parametrize(
@@ -36,19 +36,19 @@ def test_duration_is_formatted_in_option_syntax(milliseconds: int, expected: str
     ],
 )
 def test_cli_suggests_the_iso_8601_form_of_a_time_option_given_as_bare_digits(digits: str, expected: str) -> None:
-    assert meant_by(digits) == expected
+    assert guess_iso_time(digits) == expected
 
 
 def test_epoch_milliseconds_are_not_parsed_as_a_compact_date() -> None:
     """Python reads these as the 27th of January 1801, 12:34."""
     with pytest.raises(ValueError, match="1801012731234"):
-        time_of("1801012731234", datetime.now(UTC), ahead=True)
+        parse_time("1801012731234", datetime.now(UTC), ahead=True)
 
 
 @pytest.mark.parametrize("text", ["2026-12-20 08.30", "2026-12-20 08-05", "2026-12-20T08:30.15"])
 def test_cli_time_option_rejects_a_time_of_day_written_with_a_dot_or_dash_instead_of_a_colon(text: str) -> None:
     with pytest.raises(ValueError, match=text):
-        time_of(text, datetime.now(UTC), ahead=False)
+        parse_time(text, datetime.now(UTC), ahead=False)
 
 
 @pytest.fixture
@@ -79,7 +79,7 @@ def test_cli_time_in_the_hour_skipped_by_daylight_saving_maps_to_the_moment_of_t
     local: str, utc: str
 ) -> None:
     """Otherwise a scheduled message would come up to an hour early. Of a time that occurs twice, the first counts."""
-    assert time_of(local, datetime.now(UTC), ahead=True).strftime("%H:%M:%S") == utc
+    assert parse_time(local, datetime.now(UTC), ahead=True).strftime("%H:%M:%S") == utc
 
 
 async def test_relative_cli_time_options_are_resolved_against_the_cluster_clock_not_the_local_one(

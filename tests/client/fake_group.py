@@ -43,7 +43,7 @@ class Coordinator(CoordinatorCalls):
         self.expelled = set(self.joined)
         self.is_joined.clear()
 
-    async def once(self, method: Any, request: Any, *, timeout_ms: int) -> Any:
+    async def call_once(self, method: Any, request: Any, *, timeout_ms: int) -> Any:
         is_expelled = request.member_id in self.expelled
         match request:
             case groups_pb2.HeartbeatRequest():

@@ -14,7 +14,7 @@ import pytest
 from raftmq.client import queue
 from raftmq.client._net.router import Router
 from raftmq.client._queue.acknowledgements import ERROR_BYTES_MAX, SettleKind, Settler
-from raftmq.client._queue.leases import Delivery, Lease
+from raftmq.client._queue.leases import Lease, LeasedDelivery
 from raftmq.client.queue import AckReceipt, QueueMessage, QueueWorker, WorkerSettings
 from raftmq.client.queue_admin import Queues, QueueSettings
 from raftmq.client.queue_message import ack_and_publish
@@ -52,7 +52,9 @@ async def test_extending_a_message_lease_without_a_duration_uses_the_duration_th
     response = queue_pb2.ExtendResponse()
     response.lease.FromMilliseconds(40_000)
     settler = Settler(cast(Router, ScriptedRouter(response)), "orders", "billing", 0, 1_000)
-    holder = cast(Any, SimpleNamespace(topic="orders", _settler=lambda _: settler, _abandoned=lambda _: None))
+    holder = cast(
+        Any, SimpleNamespace(topic="orders", _settler=lambda _: settler, _on_message_abandoned=lambda _: None)
+    )
     message = QueueMessage(holder, queue_pb2.QueueMessage(), Lease(1, 0.0))
     assert message.lease_left_ms == 0
     await message.extend()
@@ -200,10 +202,10 @@ class Broker:
     def _settler(self, _partition: int) -> Settler:
         return self._settles
 
-    def _forget(self, _delivery: Delivery) -> None:
+    def _forget(self, _delivery: LeasedDelivery) -> None:
         """Do nothing, because no test checks this."""
 
-    _abandoned = _forget
+    _on_message_abandoned = _forget
 
     def message(self, offset: int) -> QueueMessage:
         return QueueMessage(self, queue_pb2.QueueMessage(offset=offset, token=b"%d" % offset), Lease(30_000, 0.0))

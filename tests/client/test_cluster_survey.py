@@ -8,7 +8,7 @@ import pytest
 
 import raftmq
 from raftmq import errors
-from raftmq.client.cluster import Survey, joined
+from raftmq.client.cluster import Survey, merge_descriptions
 from raftmq.client.types import (
     ClusterDescription,
     ClusterNodeDescription,
@@ -67,15 +67,15 @@ def test_cluster_status_shows_no_leader_if_it_died_or_stepped_down_despite_one_n
 def test_cluster_status_shows_the_controller_if_other_nodes_reach_it_but_the_client_cannot() -> None:
     survey = Survey({1: view(1, 2), 3: view(3, 2)}, {2: "no answer"})
     assert survey.cluster.controller == 2
-    assert survey.heard == {2}
+    assert survey.indirectly_heard_nodes == {2}
 
 
 def test_cluster_status_merged_from_all_nodes_uses_the_newest_metadata_if_there_is_no_controller() -> None:
     old = view(1, None, index=3)
     new = view(2, None, index=8)
-    assert joined({1: old, 2: new}).nodes[1].software_version == "0.2"
+    assert merge_descriptions({1: old, 2: new}).nodes[1].software_version == "0.2"
     empty = ClusterDescription("c", "local", (), None, 0, (), view=NodeView(4, "0.4"))
-    assert len(joined({1: old, 4: empty}).nodes) == 3
+    assert len(merge_descriptions({1: old, 4: empty}).nodes) == 3
 
 
 async def test_cluster_status_lists_a_requested_node_as_unresponsive_if_no_other_node_can_reach_it(

@@ -28,7 +28,7 @@ KEY = ("orders", 0)
 
 
 def member(name: str = "a", epoch: int = 1) -> Any:
-    return SimpleNamespace(member_id=name, epoch=epoch, refused=lambda _member_id: None)
+    return SimpleNamespace(member_id=name, epoch=epoch, on_member_rejected=lambda _member_id: None)
 
 
 def rejection() -> groups_pb2.CommitOffsetsResponse:

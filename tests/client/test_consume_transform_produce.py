@@ -100,7 +100,7 @@ class TestConsumer:
                 async with client.transaction(BILLING, orders) as transaction:
                     await transaction.send("bills", (await anext(orders)).value)
                     ledger.expel_all()
-                    orders._membership.refused(orders.member_id)
+                    orders._membership.on_member_rejected(orders.member_id)
                     await listener.is_lost.wait()
 
             with pytest.raises(errors.StaleMember, match="orders/0"):
@@ -114,7 +114,7 @@ class TestConsumer:
     ) -> None:
         """The transaction may have been restarted before these records, which would then be billed twice."""
         (bills,) = cluster.create("bills")
-        ledger.before_commit = lambda: orders._lose()
+        ledger.before_commit = lambda: orders._on_partitions_lost()
         async with consumer(ledger, PartitionListener()) as orders:
 
             async def work() -> None:

@@ -104,7 +104,7 @@ async def test_group_consumer_keeps_its_partitions_after_a_rejection_meant_for_a
     listener = PartitionListener()
     async with consumer(coordinator, listener) as member:
         await anext(member)
-        member._membership.refused("somebody else")
+        member._membership.on_member_rejected("somebody else")
         assert member.assignment == (KEY,)
         assert (await anext(member)).offset == 1
     assert not listener.lost

@@ -21,7 +21,7 @@ async def test_call_is_retried_until_the_source_has_a_valid_token(
         return True
 
     monkeypatch.setattr(login, "NEW_TOKEN_S", (0.0,) * len(login.NEW_TOKEN_S))
-    monkeypatch.setattr(login.Session, "refused", refused)
+    monkeypatch.setattr(login.Session, "renew_after_rejection", refused)
     cluster.create("t")
     await client.list_offsets("t")
     monkeypatch.setattr(client._metadata.channels()[0]._session, "_has_token_source", True)

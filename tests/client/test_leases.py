@@ -10,7 +10,7 @@ from typing import Any, cast
 import pytest
 import uvloop
 
-from raftmq.client._queue.leases import Delivery, Lease, Leases
+from raftmq.client._queue.leases import Lease, LeasedDelivery, Leases
 from raftmq.client.queue import QueueMessage
 from tests.clock import LoopClock
 from tests.support.client.leases import LEASE_MS, Partition, until
@@ -130,7 +130,7 @@ async def _hold_late_messages() -> None:
     leases = Leases(lambda partition: cast("Any", None), lambda _: None, LEASE_MS)
     late = Lease(LEASE_MS, asyncio.get_running_loop().time() - LEASE_MS)
     for offset in range(2):
-        leases.hold([Delivery("orders", 0, offset, b"", late)], late)
+        leases.start_renewing([LeasedDelivery("orders", 0, offset, b"", late)], late)
     await leases.close()
 
 

@@ -29,9 +29,9 @@ class RecordingCoordinator(Coordinator):
         super().__init__()
         self.commits: list[tuple[int, str]] = []
 
-    async def once(self, method: Any, request: Any, *, timeout_ms: int) -> Any:
+    async def call_once(self, method: Any, request: Any, *, timeout_ms: int) -> Any:
         if not isinstance(request, groups_pb2.CommitOffsetsRequest):
-            return await super().once(method, request, timeout_ms=timeout_ms)
+            return await super().call_once(method, request, timeout_ms=timeout_ms)
         [one] = request.offsets
         if one.offset < self.committed:
             error = grpc_status.to_message(PreconditionFailed(f"offset {self.committed} is committed"))

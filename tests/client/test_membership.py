@@ -27,7 +27,7 @@ class Coordinator(CoordinatorCalls):
         super().__init__(cast(Router, SimpleNamespace(policy=RetryPolicy())), "billing")
         self.members: list[str] = []
 
-    async def once(self, method: Any, request: Any, *, timeout_ms: int) -> Any:
+    async def call_once(self, method: Any, request: Any, *, timeout_ms: int) -> Any:
         self.members.append(request.member_id)
         is_first = len(self.members) == 1
         if is_first or request.member_epoch:
@@ -40,10 +40,10 @@ class Owner:
     def __init__(self) -> None:
         self.told: asyncio.Queue[Assignment] = asyncio.Queue()
 
-    def _take_assignment(self, partitions: Assignment) -> None:
+    def _on_assignment(self, partitions: Assignment) -> None:
         self.told.put_nowait(partitions)
 
-    def _lose(self) -> None:
+    def _on_partitions_lost(self) -> None:
         """Nothing is read yet."""
 
     def _fail(self, error: Exception) -> None:
@@ -74,7 +74,7 @@ class StallingCoordinator(CoordinatorCalls):
         self.asked: list[tuple[str, int]] = []
         self.is_silent = asyncio.Event()
 
-    async def once(self, method: Any, request: Any, *, timeout_ms: int) -> Any:
+    async def call_once(self, method: Any, request: Any, *, timeout_ms: int) -> Any:
         self.asked.append((request.member_id, request.member_epoch))
         if len(self.asked) in (2, 4):
             self.is_silent.set()
@@ -116,7 +116,7 @@ class SlowJoinCoordinator(CoordinatorCalls):
         self.is_asked, self.may_answer = asyncio.Event(), asyncio.Event()
         self.members: set[str] = set()
 
-    async def once(self, method: Any, request: Any, *, timeout_ms: int) -> Any:
+    async def call_once(self, method: Any, request: Any, *, timeout_ms: int) -> Any:
         if request.leave:
             self.members.remove(request.member_id)
         else:

@@ -12,44 +12,44 @@ def demand_after_work(work_s: float, messages: int = 50) -> Demand:
     demand = Demand(None)
     now = 0.0
     for _ in range(messages):
-        demand.ask(now)
-        demand.give(now)
+        demand.note_request(now)
+        demand.note_delivered(now)
         now += work_s
-    demand.ask(now)
-    demand.give(now)
+    demand.note_request(now)
+    demand.note_delivered(now)
     return demand
 
 
 @pytest.mark.parametrize(("work_s", "ahead"), [(0.001, PREFETCH_MAX), (0.1, 5), (0.4, 1), (2.0, 0)])
 def test_prefetch_shrinks_as_handlers_get_slower(work_s: float, ahead: int) -> None:
-    assert demand_after_work(work_s).wanted(unstarted=0) == ahead
+    assert demand_after_work(work_s).count_to_fetch(unstarted=0) == ahead
 
 
 def test_new_worker_requests_one_message_at_first() -> None:
     demand = Demand(None)
-    assert demand.wanted(unstarted=0) == 1
-    demand.give(0)
-    assert demand.wanted(unstarted=0) == 0
+    assert demand.count_to_fetch(unstarted=0) == 1
+    demand.note_delivered(0)
+    assert demand.count_to_fetch(unstarted=0) == 0
 
 
 def test_adaptive_prefetch_drops_to_zero_when_idle_and_grows_to_its_maximum_with_fast_handlers() -> None:
     demand = demand_after_work(0.001)
-    demand.be_idle()
-    assert (demand.wanted(unstarted=0), demand.wanted(unstarted=3)) == (0, -3)
+    demand.become_idle()
+    assert (demand.count_to_fetch(unstarted=0), demand.count_to_fetch(unstarted=3)) == (0, -3)
     now = 60.0
     for _ in range(300):
-        demand.ask(now)
-        demand.give(now)
+        demand.note_request(now)
+        demand.note_delivered(now)
         now += 0.001
-    assert demand.wanted(unstarted=0) == PREFETCH_MAX
+    assert demand.count_to_fetch(unstarted=0) == PREFETCH_MAX
 
 
 def test_explicit_prefetch_is_kept_however_slow_the_handler_is() -> None:
     demand = Demand(7)
     for now in (0, 100, 200):
-        demand.ask(now)
-        demand.give(now)
-    assert demand.wanted(unstarted=0) == 7
+        demand.note_request(now)
+        demand.note_delivered(now)
+    assert demand.count_to_fetch(unstarted=0) == 7
     assert demand.idle_at(lease_s=30) == 200 + 30
 
 
@@ -57,11 +57,11 @@ def test_adaptive_prefetch_rises_from_0_to_1_if_the_application_gives_up_waiting
     """Otherwise an application that polls occasionally, and waits for less than a round trip, would never get a
     message."""
     demand = demand_after_work(2.0)
-    assert demand.wanted(unstarted=0) == 0
+    assert demand.count_to_fetch(unstarted=0) == 0
     demand.leave(200.0)
-    assert demand.wanted(unstarted=0) == 1
+    assert demand.count_to_fetch(unstarted=0) == 1
     assert demand.idle_at(lease_s=30) == 200 + 30
-    demand.give(201.0)
+    demand.note_delivered(201.0)
     assert demand.idle_at(lease_s=30) == 201 + IDLE_S
 
 
@@ -70,7 +70,7 @@ def test_queue_worker_refills_its_prefetch_only_when_half_empty_or_a_handler_is_
     assert not demand.is_due(3, unstarted=PREFETCH_MAX - 3)
     assert demand.is_due(PREFETCH_MAX // 2, unstarted=PREFETCH_MAX // 2)
     full = Demand(8)
-    full.give(0)
+    full.note_delivered(0)
     assert not full.is_due(1, unstarted=0)
     full.asking = 1
     assert full.is_due(1, unstarted=0), "seven are held, and a hand is free"

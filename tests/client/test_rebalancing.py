@@ -60,10 +60,10 @@ async def test_on_assigned_is_retried_after_a_transient_error() -> None:
 class NoOffsetsCoordinator(Coordinator):
     """A coordinator without committed offsets."""
 
-    async def once(self, method: Any, request: Any, *, timeout_ms: int) -> Any:
+    async def call_once(self, method: Any, request: Any, *, timeout_ms: int) -> Any:
         if isinstance(request, groups_pb2.FetchOffsetsRequest):
             return groups_pb2.FetchOffsetsResponse()
-        return await super().once(method, request, timeout_ms=timeout_ms)
+        return await super().call_once(method, request, timeout_ms=timeout_ms)
 
 
 @pytest.mark.quick
@@ -89,7 +89,7 @@ async def test_group_member_expelled_while_looking_up_its_start_offset_repeats_t
         start = next(starts)
         if start == 5:
             coordinator.expel_all()
-            member._membership.refused(member.member_id)
+            member._membership.on_member_rejected(member.member_id)
             await coordinator.is_joined.wait()
         return {KEY: start}
 
@@ -107,13 +107,13 @@ class LateCommitCoordinator(Coordinator):
         self.committed = 7
         self.is_late = True
 
-    async def once(self, method: Any, request: Any, *, timeout_ms: int) -> Any:
+    async def call_once(self, method: Any, request: Any, *, timeout_ms: int) -> Any:
         if isinstance(request, groups_pb2.FetchOffsetsRequest) and self.is_late:
             return groups_pb2.FetchOffsetsResponse()
         if isinstance(request, groups_pb2.CommitOffsetsRequest) and request.offsets[0].offset < self.committed:
             self.is_late = False
             raise PreconditionFailed("only a reset goes back", metadata={"committed_offset": str(self.committed)})
-        return await super().once(method, request, timeout_ms=timeout_ms)
+        return await super().call_once(method, request, timeout_ms=timeout_ms)
 
 
 async def test_group_consumer_prefers_a_concurrently_committed_offset_to_its_auto_offset_reset_position(
@@ -148,7 +148,7 @@ class EarlyRevokeCoordinator(Coordinator):
         super().__init__()
         self.is_taken_back, self.is_free = asyncio.Event(), asyncio.Event()
 
-    async def once(self, method: Any, request: Any, *, timeout_ms: int) -> Any:
+    async def call_once(self, method: Any, request: Any, *, timeout_ms: int) -> Any:
         if isinstance(request, groups_pb2.FetchOffsetsRequest):
             await self.is_taken_back.wait()
             offsets = [groups_pb2.CommittedOffset(topic="orders", partition=number) for number in BOTH]

@@ -16,7 +16,7 @@ from raftmq.client import Client
 from raftmq.client._consume import fetcher
 from raftmq.client._consume.fetcher import FetchSettings, PartitionFetcher
 from raftmq.client._net import connection, connection_monitor
-from raftmq.client._net.connection import Address, Load, NodeChannel
+from raftmq.client._net.connection import Address, CallSize, NodeChannel
 from raftmq.client._net.connection_monitor import MOST_MS, SMALL_BYTES, ThroughputEstimator
 from raftmq.client._net.router import Router
 from raftmq.client.types import Isolation
@@ -64,14 +64,14 @@ async def test_rpcs_to_a_node_that_stops_answering_liveness_probes_fail_before_t
     fetch = broker_pb2.FetchRequest(topic="t", partition=0, offset=0)
     polls = [
         channel.call(rpc_methods.FETCH, fetch, timeout_ms=60_000),
-        channel.call(rpc_methods.FETCH, fetch, timeout_ms=60_000, load=Load(received=MIB)),
+        channel.call(rpc_methods.FETCH, fetch, timeout_ms=60_000, load=CallSize(received=MIB)),
         channel.produce(broker_pb2.ProduceRequest(topic="t"), timeout_ms=60_000),
     ]
     results = await asyncio.gather(*polls, return_exceptions=True)
     assert [type(error) for error in results] == [errors.Unavailable] * 3
     assert all(isinstance(one, errors.Unavailable) and one.outcome is Outcome.UNKNOWN for one in results)
     assert all(isinstance(one, errors.RaftmqError) and grpc_status.is_bare(one) for one in results)
-    assert channel.avoided
+    assert channel.is_avoided
     monkeypatch.undo()
     relay.backward.set()
     await channel.call(rpc_methods.GET_METADATA, ASKED, timeout_ms=60_000)
@@ -96,11 +96,11 @@ async def test_rpc_timeout_is_extended_for_a_call_that_transfers_many_bytes(
     gate = asyncio.Event()
     cluster.script("GetMetadata", *[Fault(gate=gate)] * 3)
 
-    async def ask(load: Load) -> None:
+    async def ask(load: CallSize) -> None:
         await channel.call(rpc_methods.GET_METADATA, ASKED, timeout_ms=20, load=load)
 
-    large = asyncio.ensure_future(ask(Load(received=MIB)))
-    for other in (Load(sent=MIB, limit_ms=20), Load(sent=MIB, limit_ms=10)):
+    large = asyncio.ensure_future(ask(CallSize(received=MIB)))
+    for other in (CallSize(sent=MIB, limit_ms=20), CallSize(sent=MIB, limit_ms=10)):
         with pytest.raises(errors.DeadlineExceeded):  # which proves that this time is over
             await ask(other)
     assert not large.done()
@@ -132,7 +132,7 @@ def test_rpc_timeout_grows_by_the_time_to_transfer_in_flight_bytes_at_the_measur
 ) -> None:
     pace = ThroughputEstimator()
     for _ in range(100):
-        pace.carried(SMALL_BYTES, SMALL_BYTES / per_s)
+        pace.note_transfer(SMALL_BYTES, SMALL_BYTES / per_s)
     for size in sizes:
         pace.begin(size)
     assert pace.load_ms >= min(1000 * sum(sizes) / per_s, MOST_MS) - 1

@@ -21,13 +21,13 @@ class NonMemberCommitCoordinator(Coordinator):
     """A coordinator that returns committed offsets to any caller, and accepts non-member commits while the group is
     empty."""
 
-    async def once(self, method: Any, request: Any, *, timeout_ms: int) -> Any:
+    async def call_once(self, method: Any, request: Any, *, timeout_ms: int) -> Any:
         if isinstance(request, groups_pb2.HeartbeatRequest) and request.leave:
             self.joined.clear()
             return groups_pb2.HeartbeatResponse()
         if isinstance(request, groups_pb2.CommitOffsetsRequest) and not request.member_id and self.joined:
             raise GroupNotEmpty("it has members")
-        return await super().once(method, request, timeout_ms=timeout_ms)
+        return await super().call_once(method, request, timeout_ms=timeout_ms)
 
 
 @pytest.fixture
@@ -81,10 +81,10 @@ async def test_on_assigned_callback_is_skipped_if_a_group_member_is_expelled_aga
     clock: LoopClock,
 ) -> None:
     class ExpelsTwice(NonMemberCommitCoordinator):
-        async def once(self, method: Any, request: Any, *, timeout_ms: int) -> Any:
+        async def call_once(self, method: Any, request: Any, *, timeout_ms: int) -> Any:
             if isinstance(request, groups_pb2.CommitOffsetsRequest) and len(self.joined) == 2:
                 self.expel_all()
-            return await super().once(method, request, timeout_ms=timeout_ms)
+            return await super().call_once(method, request, timeout_ms=timeout_ms)
 
     coordinator = ExpelsTwice()
     assignments = []

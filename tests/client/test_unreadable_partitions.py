@@ -9,7 +9,7 @@ from typing import Any, cast
 import pytest
 
 from raftmq.client import group_consumer
-from raftmq.client._consume.commits import GroupSettings, Owned, starting_offsets
+from raftmq.client._consume.commits import GroupSettings, OwnedPartition, starting_offsets
 from raftmq.client._consume.fetcher import FetchSettings
 from raftmq.client._net.router import Router
 from raftmq.client.group_consumer import GroupConsumer
@@ -25,8 +25,8 @@ SILENT = ("orders", 1)
 class TwoPartitionCoordinator(Coordinator):
     """Assigns two partitions."""
 
-    async def once(self, method: Any, request: Any, *, timeout_ms: int) -> Any:
-        answer = await super().once(method, request, timeout_ms=timeout_ms)
+    async def call_once(self, method: Any, request: Any, *, timeout_ms: int) -> Any:
+        answer = await super().call_once(method, request, timeout_ms=timeout_ms)
         if isinstance(answer, groups_pb2.FetchOffsetsResponse):
             answer.offsets.add(topic="orders", partition=1)
         return answer
@@ -108,7 +108,7 @@ class TrimmedFetcher(Fetcher):
 
 def test_group_consumer_position_skips_offsets_that_were_deleted_by_retention() -> None:
     """The gap must not be reported again, even if no later record has advanced the position."""
-    owned = Owned(SILENT, cast(Any, TrimmedFetcher("orders", 1, start=2, on_change=lambda: None)), done=2)
+    owned = OwnedPartition(SILENT, cast(Any, TrimmedFetcher("orders", 1, start=2, on_change=lambda: None)), done=2)
     assert not owned.fill()
     assert owned.done == 9
 

@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from raftmq.cli.commands.mirror_options import _properties
+from raftmq.cli.commands.mirror_options import _parse_properties
 from raftmq.cli.push.signing import SigningSecrets
 from raftmq.client._net.login import read_password
-from raftmq.common.auth.access_keys import seeds_in
+from raftmq.common.auth.access_keys import parse_seeds
 from raftmq.common.secret_files import read_secret_file
 from raftmq.common.tls import pem
 from raftmq.node.backup.bucket.encoding import Key
@@ -20,9 +20,9 @@ READERS: dict[str, tuple[str, Callable[[Path], object]]] = {
     "login": ("correct horsë ", read_password),
     "definitions": ("correct horsë ", lambda file: UserDefinition(password_file=file).password()),
     "backup key": ("ab" * 32, lambda file: Key.read(file).id),
-    "access seed": ("ab" * 32, lambda file: seeds_in(pem.read(file))),
+    "access seed": ("ab" * 32, lambda file: parse_seeds(pem.read(file))),
     "webhook": ("whsec_" + "A" * 32, lambda file: SigningSecrets(file).current()),
-    "Kafka properties": ("sasl.password=x", _properties),
+    "Kafka properties": ("sasl.password=x", _parse_properties),
     "PEM": ("-----BEGIN X-----\nAA==\n-----END X-----", lambda file: pem.blocks(pem.read(file))),
 }
 

@@ -6,7 +6,7 @@ import pytest
 
 from raftmq.common.ids import NodeId
 from raftmq.config import Address, ClusterConfig, ConfigError, dump, parse
-from raftmq.config.risky_settings import pitfalls
+from raftmq.config.risky_settings import find_risky_settings
 
 SECURED = "tls:\npermissions:"
 
@@ -47,12 +47,12 @@ def test_each_node_advertises_its_own_listener_address() -> None:
         "{kafka_port: 9}", second="{out: {kafka_port: 9, advertised_host: b, advertised_kafka_port: 8}}"
     )
     node = config.node(1)
-    assert [node.advertised("out", "kafka_port", NodeId(other)) for other in (1, 2, 3)] == [
+    assert [node.advertised_address("out", "kafka_port", NodeId(other)) for other in (1, 2, 3)] == [
         Address("127.0.0.1", 9),
         Address("b", 8),
         None,
     ]
-    assert node.advertised("out", "client_port", NodeId(1)) is None
+    assert node.advertised_address("out", "client_port", NodeId(1)) is None
     assert parse(dump(config)) == config
 
 
@@ -67,5 +67,5 @@ def test_each_node_advertises_its_own_listener_address() -> None:
 def test_config_warns_of_plaintext_passwords_missing_ports_or_duplicate_addresses_in_listeners(
     listener: str, second: str, warning: str
 ) -> None:
-    (found,) = (line for line in pitfalls(with_listener(listener, SECURED, second)) if ".listeners." in line)
+    (found,) = (line for line in find_risky_settings(with_listener(listener, SECURED, second)) if ".listeners." in line)
     assert warning in found

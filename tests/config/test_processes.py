@@ -10,7 +10,7 @@ from raftmq.common.ids import NodeId
 from raftmq.common.tls import node_name
 from raftmq.common.tls.node_credentials import NodeTls
 from raftmq.config import Address, ClusterConfig, ConfigError, dump, parse
-from raftmq.config.certificates import closed
+from raftmq.config.certificates import secured_config
 
 
 def hosts(*nodes: str, more: str = "") -> ClusterConfig:
@@ -26,12 +26,12 @@ def test_extra_broker_process_of_a_host_derives_its_node_id_ports_and_data_direc
     assert config.process_ids == (1, 2, 1001, 2001)
     process = config.node(2001)
     assert (process.parent, process.rack, process.siblings, process.peers) == (1, "r", (1, 1001), (1, 2, 1001))
-    assert [address.port for address in process.binds] == [9403, 9503, 9603, 9094, 19094]
+    assert [address.port for address in process.bind_addresses] == [9403, 9503, 9603, 9094, 19094]
     assert process.data_directory == Path("/var/lib/raftmq/node-2001").resolve()
     assert process.tls_files == config.node(1).tls_files
     other = config.node(2)
     assert other.kafka_address(NodeId(2001)) == ("a", 9094)
-    assert other.advertised("outside", "kafka_port", NodeId(2001)) == Address("x.example", 445)
+    assert other.advertised_address("outside", "kafka_port", NodeId(2001)) == Address("x.example", 445)
     assert parse(dump(config)) == config
 
 
@@ -75,9 +75,9 @@ def test_config_host_lookup_rejects_the_node_id_of_an_extra_broker_process() -> 
 
 
 def test_node_certificate_is_valid_for_all_broker_processes_of_its_host_and_no_other_node(tmp_path: Path) -> None:
-    files = closed(hosts("id: 1, host: a", "id: 2, host: b"), tmp_path).node(2).tls_files
+    files = secured_config(hosts("id: 1, host: a", "id: 2, host: b"), tmp_path).node(2).tls_files
     assert files is not None
     tls = NodeTls(files, 2, "c", is_host=lambda node: node in (1, 2, 5001))
     names = (node_name(1, "c"),)
-    for problem in (tls.caller_problem, tls.answerer_problem):
+    for problem in (tls.caller_problem, tls.server_problem):
         assert [node for node in (1, 2, 1001, 1002, 2001, 5001) if not problem(names, node)] == [1, 1001, 2001]

@@ -46,7 +46,7 @@ from raftmq.node.io_interfaces import (
     StateKind,
     StorageError,
 )
-from raftmq.node.storage.keys import key_group, pair_key, pair_number, state_key, state_suffix, value_number
+from raftmq.node.storage.keys import decode_key_number, decode_number, key_group, pair_key, state_key, state_suffix
 from raftmq.node.storage.row_codec import (
     DiskIdentity,
     decode_identity,
@@ -178,9 +178,9 @@ DECODERS: dict[str, Decoder] = {
         decode_mark, [encode_mark(StoreId(99), MarkerRecord(BootCount(3), 1234, Term(7), 5))], (MarkerLost,)
     ),
     "pair_key": Decoder(
-        lambda data: pair_number(data, GENERATION), [pair_key(GENERATION, LogIndex(9))], (StorageError,)
+        lambda data: decode_key_number(data, GENERATION), [pair_key(GENERATION, LogIndex(9))], (StorageError,)
     ),
-    "number": Decoder(value_number, [bytes(8)], (StorageError,)),
+    "number": Decoder(decode_number, [bytes(8)], (StorageError,)),
     "group_key": Decoder(key_group, [bytes(8)], (StorageError,)),
     "state_key": Decoder(
         lambda data: state_suffix(data, Generation(7), StateKind.PRODUCER),

@@ -19,7 +19,7 @@ from raftmq.common.ids import NodeId
 from raftmq.config import ClusterConfig
 from raftmq.config.models import Limits
 from raftmq.protocols.amqp.wire import methods
-from raftmq.protocols.amqp.wire.field_tables import table
+from raftmq.protocols.amqp.wire.field_tables import encode_bare_table
 from raftmq.protocols.amqp.wire.message_envelope import write_properties
 from raftmq.testing import cluster_launcher
 from tests.integration.clusters import end, free_ports
@@ -75,7 +75,7 @@ REFUSED = {
     "a message of an exabyte": (PUBLISH + head(2**60), 406),
     "an expiration that is no number": (PUBLISH + head(0, write_properties({"expiration": b"-1"})), 406),
     "another's user id": (PUBLISH + head(0, write_properties({"user_id": b"admin"})), 406),
-    "copies that are no list": (PUBLISH + head(0, write_properties({"headers": table({"CC": "q"})})), 406),
+    "copies that are no list": (PUBLISH + head(0, write_properties({"headers": encode_bare_table({"CC": "q"})})), 406),
     "an invalid consumer of a missing queue": (method("basic.consume", name="gone", arguments={"x-priority": ""}), 404),
     "an acknowledgement of nothing": (method("basic.ack", tag=9), 406),
     "a binding with too many headers": (
@@ -124,7 +124,10 @@ async def test_amqp_client_over_the_connection_limit_is_rejected_with_the_reason
     python.chmod(0o755)
     *ports, amqp = free_ports(4)
     config = ClusterConfig(cluster="one", nodes=(cluster_launcher.entry(1, tmp_path, tuple(ports), amqp_port=amqp),))
-    async with cluster_launcher.started(LocalCluster(config, python=str(python))) as small, AsyncExitStack() as clients:
+    async with (
+        cluster_launcher.running_cluster(LocalCluster(config, python=str(python))) as small,
+        AsyncExitStack() as clients,
+    ):
         admitted = []
 
         async def connect_all() -> None:

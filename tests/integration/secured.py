@@ -14,8 +14,8 @@ from cryptography.hazmat.primitives.asymmetric import ec
 
 import raftmq
 from raftmq.cli.local_cluster import LocalCluster
-from raftmq.common.tls.certificate_authority import Authority, Use, _common_name, _draft
-from raftmq.config.certificates import closed
+from raftmq.common.tls.certificate_authority import Authority, Use, _certificate_builder, _common_name
+from raftmq.config.certificates import secured_config
 from tests.integration.clusters import configuration, end
 
 PASSWORD = "correct horse bättery"
@@ -44,7 +44,7 @@ class Secured:
 @asynccontextmanager
 async def secured_cluster(directory: Path) -> AsyncIterator[Secured]:
     """Start three nodes with TLS and ACLs. The files of their client have byte order marks and CRLF."""
-    cluster = LocalCluster(closed(configuration(directory), directory))
+    cluster = LocalCluster(secured_config(configuration(directory), directory))
     files = directory / "certs"
     (files / "chained.pem").write_text(_from_intermediate_ca(files, "chained"), encoding="utf-8-sig", newline="\r\n")
     (files / "other-ca.pem").write_bytes(Authority.create("other").certificate)
@@ -69,7 +69,7 @@ def _from_intermediate_ca(files: Path, user: str) -> str:
     assert isinstance(root_key, ec.EllipticCurvePrivateKey)
     key = ec.generate_private_key(ec.SECP256R1())
     issuer = x509.load_pem_x509_certificate(root).subject
-    draft = _draft(_common_name("intermediate"), issuer, root_key, key.public_key(), days=1)
+    draft = _certificate_builder(_common_name("intermediate"), issuer, root_key, key.public_key(), days=1)
     draft = draft.add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
     intermediate = Authority(draft.sign(root_key, hashes.SHA256()), key)
     own = intermediate.issue(user, (), Use.CLIENT)

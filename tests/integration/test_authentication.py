@@ -38,7 +38,7 @@ from yarl import URL
 
 import raftmq
 from raftmq.cli.command_runner import TLS_VARIABLE
-from raftmq.cli.commands.bench.connection import dialled
+from raftmq.cli.commands.bench.connection import open_channels
 from raftmq.client._net.login import read_password
 from raftmq.client.access_rules import AccessRule
 from raftmq.common.tls.pem import blocks
@@ -91,7 +91,7 @@ async def test_benchmark_grpc_channels_authenticate_with_the_client_certificate(
     home: Home, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv(TLS_VARIABLE, str(home.admin))
-    async with dialled(home.addresses) as channels:
+    async with open_channels(home.addresses) as channels:
         for channel in channels.values():
             answer = await access_pb2_grpc.AccessStub(channel).WhoAmI(access_pb2.WhoAmIRequest(), timeout=30)
             assert answer.user == "admin"

@@ -61,7 +61,7 @@ async def test_definitions_file_creates_missing_resources_and_never_alters_exist
     *_, kafka_port, amqp_port = ports = free_ports(5)
     (file := tmp_path / "cluster.yml").write_text(CONFIG.format(*ports))
     (definitions := tmp_path / "definitions.yml").write_text(EXAMPLE)
-    async with cluster_launcher.started(LocalCluster(load(file), config_file=file)) as cluster:
+    async with cluster_launcher.running_cluster(LocalCluster(load(file), config_file=file)) as cluster:
         await until_logged(cluster, cluster.nodes[0], lambda log: "definitions applied" in log)
         await asyncio.to_thread(_use_through_amqp_and_kafka, amqp_port, kafka_port)
 

@@ -27,11 +27,13 @@ async def test_undoing_a_chaos_drain_fault_that_timed_out_leaves_the_node_a_clus
             for ends_before_healing in (False, True):
                 arena = SimpleNamespace(admin=load.client, rng=Random(0))
                 fault = cluster_faults.DrainNodeFault(DrainNode(fault="drain-node", at=0), arena)
-                timing_out = patch.object(fault, "_done", side_effect=DeadlineExceeded("it is still running"))
+                timing_out = patch.object(
+                    fault, "_wait_for_operation", side_effect=DeadlineExceeded("it is still running")
+                )
                 with timing_out as wait, pytest.raises(DeadlineExceeded):
                     await fault.inject()
                 if ends_before_healing:
-                    await fault._done(*wait.call_args.args)
+                    await fault._wait_for_operation(*wait.call_args.args)
                 await fault.heal()
                 assert not fault.proof.fired
                 with pytest.raises(AlreadyExists):

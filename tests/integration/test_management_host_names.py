@@ -8,7 +8,7 @@ import aiohttp
 import pytest
 
 from raftmq.cli.local_cluster import LocalCluster
-from raftmq.testing.cluster_launcher import HOST, configuration, started
+from raftmq.testing.cluster_launcher import HOST, configuration, running_cluster
 
 pytestmark = pytest.mark.integration
 
@@ -28,5 +28,5 @@ STATUSES = {
 async def test_management_api_rejects_public_host_headers_and_accepts_service_names(tmp_path: Path) -> None:
     cluster = LocalCluster(configuration("shop", tmp_path, 1))
     url = f"http://{HOST}:{cluster.config.nodes[0].http_port}/api/queues"
-    async with started(cluster), aiohttp.ClientSession() as session:
+    async with running_cluster(cluster), aiohttp.ClientSession() as session:
         assert {host: (await session.get(url, headers={"Host": host})).status for host in STATUSES} == STATUSES

@@ -48,7 +48,7 @@ nodes:
 
 def _write_certificates(file: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Write the cluster's certificates, a server certificate of another authority, and one without a common name."""
-    directory = CertificateDirectory.of(file)
+    directory = CertificateDirectory.from_config_file(file)
     make(directory)
     public = Authority.create("public").issue("public", ("127.0.0.1",), Use.NODE)
     for name, content in (("public.pem", public.certificate), ("public.key", public.key), ("roots.pem", public.roots)):
@@ -135,7 +135,7 @@ async def test_each_listener_has_its_own_address_and_security(tmp_path: Path, mo
     _write_certificates(file, monkeypatch)
     config = load(file)
     ports = {key.removeprefix("listeners."): port for key, port in config.nodes[0].ports.items()}
-    async with cluster_launcher.started(LocalCluster(config, config_file=file)) as cluster:
+    async with cluster_launcher.running_cluster(LocalCluster(config, config_file=file)) as cluster:
         async with raftmq.connect(cluster.bootstrap, tls=config.client_tls) as admin:
             await admin.users.add("ann", PASSWORD)
         await _check_advertised_addresses(ports, tmp_path)

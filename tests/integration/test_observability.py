@@ -160,7 +160,7 @@ async def exceed_limits(client: raftmq.Client, cluster: LocalCluster) -> None:
     async with raftmq.connect(cluster.bootstrap, client_id="greedy") as greedy:
         await client.admin.set_quota("greedy", produce_bytes_per_s=30_000, fetch_bytes_per_s=1)
         await until(partial(_refused, greedy, TOPIC, QuotaExceeded))
-        broker: Any = broker_pb2_grpc.BrokerStub(greedy._router.metadata.channels()[0]._link().channel)
+        broker: Any = broker_pb2_grpc.BrokerStub(greedy._router.metadata.channels()[0]._acquire_link().channel)
         stream = broker.Subscribe(metadata=(("raftmq-client-id", "greedy"),))
         wanted = broker_pb2.Subscription(topic=TOPIC, partition=0, offset=0)
         await stream.write(broker_pb2.SubscribeRequest(subscription=wanted, records=1_000))

@@ -15,7 +15,7 @@ from raftmq.cli.commands.cluster import take_snapshot
 from raftmq.cli.local_cluster import LocalCluster
 from raftmq.common.ids import NodeId
 from raftmq.config import dump
-from raftmq.config.certificates import closed
+from raftmq.config.certificates import secured_config
 from raftmq.server.main import EXIT_REFUSED
 from tests.integration.workload import TOPIC, Workload, until
 from tests.protocols.amqp.client import connected
@@ -31,7 +31,7 @@ HOST = NodeId(1)
 
 async def test_supervisor_restarts_a_killed_broker_process_and_its_children_exit_when_it_dies(tmp_path: Path) -> None:
     """The host uses TLS and ACLs, with the one certificate that it would have with a single process."""
-    async with started(closed(configuration(tmp_path, 2, hosts=1), tmp_path)) as cluster:
+    async with started(secured_config(configuration(tmp_path, 2, hosts=1), tmp_path)) as cluster:
         kept, killed = pids(cluster, HOST)
         os.kill(killed, signal.SIGKILL)
 

@@ -17,7 +17,7 @@ from pamqp.commands import Basic, Exchange
 
 import raftmq
 from raftmq import config
-from raftmq.cli.commands.rabbitmq.topology_import import carry_out
+from raftmq.cli.commands.rabbitmq.topology_import import import_topology
 from raftmq.cli.local_cluster import LocalCluster
 from raftmq.errors import DeadlineExceeded, Outcome
 from raftmq.server.definitions.rabbitmq.export_schema import Definitions
@@ -175,7 +175,7 @@ async def test_rabbitmq_import_creates_all_topics_and_bindings_when_new_topics_h
             raise error
 
         monkeypatch.setattr(client.admin, "create_topics", late)
-        imported = await carry_out(client, [plan_of(Definitions.model_validate(SHOP), "/")], (), dry_run=False)
+        imported = await import_topology(client, [plan_of(Definitions.model_validate(SHOP), "/")], (), dry_run=False)
         assert (len(await client.admin.list_topics()), imported.made["bindings"]) == (3, 5)
 
 

@@ -15,7 +15,7 @@ import raftmq
 from raftmq.cli.local_cluster import LocalCluster
 from raftmq.core.metadata.feature_gates import CLUSTER_VERSION
 from raftmq.testing.chaos.verdict import Level
-from raftmq.testing.cluster_launcher import started
+from raftmq.testing.cluster_launcher import running_cluster
 from tests.integration.clusters import configuration, show_logs
 from tests.integration.workload import until
 from tests.support.integration import released_data
@@ -100,12 +100,12 @@ def released_cluster(tmp_path: Path, released_python: str) -> Iterator[LocalClus
 @pytest.mark.filterwarnings("ignore:BlockingConnection is deprecated")
 async def test_data_that_a_release_has_stored_is_complete_after_an_upgrade(release, released_cluster):
     node = released_cluster.config.node(1).entry
-    async with started(released_cluster), raftmq.connect(released_cluster.bootstrap) as client:
+    async with running_cluster(released_cluster), raftmq.connect(released_cluster.bootstrap) as client:
         await client.cluster.raise_version(release.cluster_version)
         await released_data.fill(client, node, release.cluster_version)
         await released_cluster.stop_all()
     released_cluster.python = sys.executable
-    async with started(released_cluster), raftmq.connect(released_cluster.bootstrap) as client:
+    async with running_cluster(released_cluster), raftmq.connect(released_cluster.bootstrap) as client:
 
         async def have_registered():
             """Until the first node has, none is behind another."""
@@ -119,7 +119,7 @@ async def test_data_that_a_release_has_stored_is_complete_after_an_upgrade(relea
 
 async def test_rolling_upgrade_and_downgrade_under_load_lose_no_record(release, released_python, released_cluster):
     cluster = released_cluster
-    async with started(cluster), raftmq.connect(cluster.bootstrap) as client, asyncio.TaskGroup() as tasks:
+    async with running_cluster(cluster), raftmq.connect(cluster.bootstrap) as client, asyncio.TaskGroup() as tasks:
         await client.admin.create_topic(
             "orders", partitions=3, queue_groups={"billing": raftmq.QueueSettings(lease_ms=3_000)}
         )

@@ -49,7 +49,7 @@ async def test_sns_fan_out_example_delivers_to_the_matching_queues(amazon: Amazo
 
 async def test_sns_envelope_has_a_dummy_signature_and_an_aws_style_cert_url_when_enabled(tmp_path: Path) -> None:
     config = configuration(tmp_path, count=1).model_copy(update={"sns_placeholder_signatures": True})
-    async with cluster_launcher.started(cluster := LocalCluster(config)):
+    async with cluster_launcher.running_cluster(cluster := LocalCluster(config)):
         await until_newest_version(cluster)
         with Amazon(config.nodes[0].sqs_port) as amazon:
             topic = await amazon.topic("shop")

@@ -19,7 +19,7 @@ from raftmq.config.models import TieredStorage
 from raftmq.errors import PreconditionFailed
 from raftmq.node.backup import offline_reader
 from raftmq.server.observe.metrics import CATALOGUE
-from raftmq.testing.cluster_launcher import HOST, entry, started, with_nodes
+from raftmq.testing.cluster_launcher import HOST, entry, running_cluster, with_nodes
 from raftmq.testing.seaweedfs import BUCKET, READER_KEY_ID, SeaweedFs
 from tests.cli.conftest import Command, raftmq_command
 from tests.integration.clusters import free_ports
@@ -94,7 +94,7 @@ async def test_every_protocol_reads_records_evicted_to_tiered_storage(
     node = entry(1, tmp_path, tuple(ports), kafka_port=kafka, amqp_port=amqp, sqs_port=sqs)
     cluster = LocalCluster(with_nodes("tiered", (node,)).model_copy(update={"tiered_storage": tiered}))
     monkeypatch.setenv("AWS_ACCESS_KEY_ID", READER_KEY_ID)
-    async with started(cluster), raftmq.connect(cluster.bootstrap) as client:
+    async with running_cluster(cluster), raftmq.connect(cluster.bootstrap) as client:
         refused = await raftmq_command("topic", "create", TOPIC, "--tiered", "--bootstrap", cluster.bootstrap)
         assert refused.code
         assert "AccessDenied" in refused.err
@@ -135,5 +135,5 @@ async def test_every_protocol_reads_records_evicted_to_tiered_storage(
         turned_off = await raftmq_command("topic", "describe", TOPIC, "--bootstrap", cluster.bootstrap, "--json")
         assert turned_off.document["remote_bytes"] >= described["remote_bytes"]
 
-    with offline_reader.opened(node.data) as disk, pytest.raises(PreconditionFailed):
+    with offline_reader.open_data_directory(node.data) as disk, pytest.raises(PreconditionFailed):
         await anext(disk.read_state(1, 0, 0))  # The disk alone lacks the evicted records.

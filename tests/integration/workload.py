@@ -141,10 +141,10 @@ class Workload:
         for number in range(self.sent):
             receipt = self.acked.get(number)
             if receipt is None:
-                history.sent(f"key {number % KEYS}", "", number, None)
+                history.add_send(f"key {number % KEYS}", "", number, None)
             else:
                 offset = -1 if receipt.offset is None else receipt.offset  # of an old duplicate it is not known
-                history.sent(f"key {number % KEYS}", f"{receipt.partition}", number, offset)
+                history.add_send(f"key {number % KEYS}", f"{receipt.partition}", number, offset)
         history.idempotent |= set(range(KEYS))
         # Retention may overtake the reader. The log start is read afterwards, so it covers whatever was skipped.
         on_trimmed = "earliest" if self._retention_bytes or self._retention_ms else "error"
@@ -153,10 +153,10 @@ class Workload:
             async for record in consumer:
                 if record.value != UNKNOWN:
                     assert record.value is not None
-                    history.stored(f"{record.partition}", record.offset, int(record.value))
+                    history.add_stored(f"{record.partition}", record.offset, int(record.value))
         for bounds in await self.client.list_offsets(TOPIC):
             history.final.setdefault(
-                history.partitions.of(f"{bounds.partition}"), FinalLog()
+                history.partitions.number_for(f"{bounds.partition}"), FinalLog()
             ).start = bounds.log_start_offset
         assert no_lost_write(history, Bounds(retention_bytes=1)).violations == []
         assert no_duplicate(history).violations == []

@@ -18,10 +18,10 @@ from raftmq.common import rpc_methods
 from raftmq.config import load
 from raftmq.mirror.destination import Destination
 from raftmq.mirror.offset_sync import OffsetCopier
-from raftmq.mirror.positions import Commit
+from raftmq.mirror.positions import CommittedOffset
 from raftmq.mirror.runner import Mirror, MirrorOptions
 from raftmq.mirror.source import SourceGroup, SourceTopic
-from raftmq.testing.cluster_launcher import HOST, configuration, started
+from raftmq.testing.cluster_launcher import HOST, configuration, running_cluster
 from raftmq.testing.sim.pairs.mirror import PREFIX, RenamingSource
 from raftmq.v1 import groups_pb2
 from tests.integration.clusters import free_ports
@@ -97,7 +97,7 @@ async def clusters(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Cl
     await run(file.parent, "certs", "create")
     old = LocalCluster(load(file), config_file=file)
     new = LocalCluster(configuration("new", folder / "new", 1))
-    async with started(old), started(new), connect(new.bootstrap) as client:
+    async with running_cluster(old), running_cluster(new), connect(new.bootstrap) as client:
         async with connect(old.bootstrap, tls=folder / "old/certs/admin.pem") as admin:
             for topic in ("kafka", "raftmq", "secret"):
                 await admin.admin.create_topic(topic, partitions=1)
@@ -161,7 +161,7 @@ async def test_mirror_copies_a_rewound_group_offset(clusters: Clusters) -> None:
 
 class SourceWithInvalidGroup(RenamingSource):
     async def consumer_groups(self, topics: Collection[str]) -> list[SourceGroup]:
-        return [SourceGroup("valid only in Kafka: *", False, {(topic, 0): Commit(0, "") for topic in topics})]
+        return [SourceGroup("valid only in Kafka: *", False, {(topic, 0): CommittedOffset(0, "") for topic in topics})]
 
 
 async def test_mirror_promotion_is_refused_without_force_if_a_groups_offsets_were_not_copied(

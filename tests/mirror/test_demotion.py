@@ -19,7 +19,7 @@ from raftmq.mirror.batch_builder import pack
 from raftmq.mirror.destination import Destination
 from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.sim import Cluster
-from raftmq.testing.sim.workloads.workload import until_done
+from raftmq.testing.sim.workloads.workload import retry_until_done
 from raftmq.v1 import broker_pb2, mirrors_pb2, transactions_pb2
 from tests.support.errors import field
 from tests.support.mirrors import TOPIC, read, records_at, simulate, write
@@ -42,13 +42,13 @@ async def copy(client: Client, offset: int) -> None:
 
 
 def test_mirror_partition_ignores_commands_from_an_old_epoch_to_make_it_read_only_or_writable() -> None:
-    demoted = NO_MIRROR.fenced(0).demoted(1, Offset(5))
+    demoted = NO_MIRROR.as_fenced(0).as_demoted(1, Offset(5))
     assert demoted.accepts(Offset(5))
-    assert demoted.fenced(0) == demoted
-    promoted = demoted.fenced(1)
+    assert demoted.as_fenced(0) == demoted
+    promoted = demoted.as_fenced(1)
     assert not promoted.is_demoted
-    assert promoted.demoted(1, Offset(9)) == promoted
-    assert promoted.demoted(2, Offset(9)).accepts(Offset(9))
+    assert promoted.as_demoted(1, Offset(9)) == promoted
+    assert promoted.as_demoted(2, Offset(9)).accepts(Offset(9))
 
 
 def test_topic_turned_into_a_mirror_rejects_produce_even_if_the_node_has_stale_metadata(
@@ -153,7 +153,7 @@ def test_topic_demoted_to_a_mirror_accepts_no_produce_despite_a_stale_leader_and
             return count
 
         async def demote_and_find_end(client: Client) -> int:
-            await until_done(lambda: demote(client))
+            await retry_until_done(lambda: demote(client))
             return (await client.list_offsets(TOPIC))[0].high_watermark
 
         cluster.create_topic(TOPIC)

@@ -24,7 +24,7 @@ from raftmq.mirror.raftmq_source import RaftmqSource
 from raftmq.mirror.runner import Mirror, MirrorOptions
 from raftmq.mirror.source import MirrorError
 from raftmq.settings import QueueSettings
-from raftmq.testing.cluster_launcher import configuration, started
+from raftmq.testing.cluster_launcher import configuration, running_cluster
 from tests.support.mirrors import TOPIC, differences, mirroring, read, write
 
 pytestmark = [pytest.mark.integration, pytest.mark.asyncio(loop_scope="module")]
@@ -41,7 +41,12 @@ class Pair:
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def nodes(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Pair]:
     east, west = (LocalCluster(configuration(name, tmp_path_factory.mktemp(name), 1)) for name in ("east", "west"))
-    async with started(east), started(west), connect(east.bootstrap) as one, connect(west.bootstrap) as other:
+    async with (
+        running_cluster(east),
+        running_cluster(west),
+        connect(east.bootstrap) as one,
+        connect(west.bootstrap) as other,
+    ):
         yield Pair(one, other, east.bootstrap, west.bootstrap)
 
 

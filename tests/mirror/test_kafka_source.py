@@ -20,7 +20,7 @@ from raftmq.mirror.destination import Destination
 from raftmq.mirror.kafka_source import KafkaSource, connect_kafka, read_configs
 from raftmq.mirror.promotion import wait_until_complete
 from raftmq.mirror.runner import Mirror, MirrorOptions
-from raftmq.testing.cluster_launcher import HOST, configuration, started
+from raftmq.testing.cluster_launcher import HOST, configuration, running_cluster
 
 pytestmark = pytest.mark.integration
 
@@ -59,7 +59,12 @@ async def test_kafka_consumer_reads_the_same_records_from_source_and_mirror(tmp_
     for name in ("old", "new"):
         (tmp_path / name).mkdir()
     old, new = (LocalCluster(configuration(name, tmp_path / name, 1)) for name in ("old", "new"))
-    async with started(old), started(new), connect(old.bootstrap) as source, connect(new.bootstrap) as client:
+    async with (
+        running_cluster(old),
+        running_cluster(new),
+        connect(old.bootstrap) as source,
+        connect(new.bootstrap) as client,
+    ):
         await source.admin.create_topic(TOPIC, partitions=1, retention_ms=3_600_000)
         await asyncio.to_thread(write_transactions, kafka_config(old))
         await source.groups.commit_offsets("billing", {(TOPIC, 0): 4}, metadata="half")

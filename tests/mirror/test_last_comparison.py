@@ -44,8 +44,10 @@ async def last_known_after_a_crash(cluster: FrontEndCluster) -> list[Finding]:
 
 
 def machine(cluster: FrontEndCluster) -> PartitionMachine:
-    group = cluster.sim.assemblies[0].controller.image.topics[COPY].partitions[0].group
-    return next(one.replicas.led[group] for one in cluster.sim.assemblies if group in one.replicas.led).machine
+    group = cluster.sim.node_cores[0].controller.image.topics[COPY].partitions[0].group
+    return next(
+        one.replicas.led_replicas[group] for one in cluster.sim.node_cores if group in one.replicas.led_replicas
+    ).machine
 
 
 @pytest.mark.parametrize("last", [NEW, None], ids=["a comparison", "a mirror of an earlier release"])

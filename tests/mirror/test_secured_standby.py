@@ -15,14 +15,14 @@ from raftmq.cli.local_cluster import LocalCluster
 from raftmq.client import connect
 from raftmq.client.client import Client
 from raftmq.common import rpc_methods
-from raftmq.common.auth.access_keys import secret_of, seeds_in
+from raftmq.common.auth.access_keys import derive_secret, parse_seeds
 from raftmq.config import load
 from raftmq.core.records.header_signatures import AMQP_SEAL
 from raftmq.errors import AlreadyExists, PermissionDenied
-from raftmq.mirror.connection import Connection
+from raftmq.mirror.connection import MirrorConnection
 from raftmq.mirror.definitions import AccessKeys, Users
 from raftmq.mirror.findings import Kind
-from raftmq.testing.cluster_launcher import started
+from raftmq.testing.cluster_launcher import running_cluster
 from raftmq.v1 import access_pb2, mirrors_pb2, types_pb2
 from tests.integration.clusters import free_ports
 from tests.protocols.amqp.client import until
@@ -59,7 +59,7 @@ async def sides(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[list[
     async def start(name: str, ports: list[int]) -> Side:
         (file := tmp_path_factory.mktemp(name) / "cluster.yml").write_text(CONFIG.format(name, *ports))
         await run(file.parent, "certs", "create")
-        cluster = await stack.enter_async_context(started(LocalCluster(load(file), config_file=file)))
+        cluster = await stack.enter_async_context(running_cluster(LocalCluster(load(file), config_file=file)))
         admin = await stack.enter_async_context(connect(cluster.bootstrap, tls=file.parent / "certs/admin.pem"))
         await admin.users.add("reader", PASSWORD)
         await run(file.parent, "acl", "allow", "reader", "read", "--topic", "*")
@@ -73,7 +73,7 @@ async def sides(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[list[
 
 async def sign(client: Client, record: types_pb2.Record) -> bytes:
     request = mirrors_pb2.SignRecordsRequest(records=[record], seals=[{"name": AMQP_SEAL}])
-    return (await Connection(client).read(rpc_methods.SIGN_RECORDS, request)).seals[0].value
+    return (await MirrorConnection(client).read(rpc_methods.SIGN_RECORDS, request)).seals[0].value
 
 
 async def test_mirror_re_signs_validly_signed_records_with_the_standbys_key_but_not_forged_ones(
@@ -99,7 +99,7 @@ async def test_non_admin_user_is_denied_signing_records_and_exporting_password_v
         with pytest.raises(PermissionDenied):
             await sign(reader, types_pb2.Record())
         with pytest.raises(PermissionDenied):
-            await Users().export(Connection(reader))
+            await Users().export(MirrorConnection(reader))
 
 
 async def test_mirror_copies_users_and_passwords_only_on_request(sides: list[Side]) -> None:
@@ -108,13 +108,13 @@ async def test_mirror_copies_users_and_passwords_only_on_request(sides: list[Sid
     await east.users.add("shop", "the first password")
     async with mirroring(east, west, "logins"):
         assert await differences(west, "logins") == []
-    assert "shop" not in await Users().export(Connection(west))
+    assert "shop" not in await Users().export(MirrorConnection(west))
     async with mirroring(east, west, "logins", include=[Kind.USERS]):
         assert await differences(west, "logins") == []
         await east.users.set_password("shop", PASSWORD)
         assert await differences(west, "logins") == []
     async with sides[1].login("shop") as shop:
-        assert await Connection(shop).user() == "shop"
+        assert await MirrorConnection(shop).user() == "shop"
 
 
 async def test_mirror_reports_but_does_not_delete_copied_bindings_it_may_no_longer_read_in_the_source(
@@ -150,14 +150,17 @@ async def test_mirror_reports_copied_sqs_access_keys_as_a_difference_until_their
 
         await until(has_seed)
         assert await differences(west, "keys") == []
-        (copy,) = (await AccessKeys().export(Connection(west))).values()
-        assert secret_of(seeds_in(standby.read_bytes())[copy.seed_fingerprint], copy.key_id, copy.user) == key.secret
+        (copy,) = (await AccessKeys().export(MirrorConnection(west))).values()
+        assert (
+            derive_secret(parse_seeds(standby.read_bytes())[copy.seed_fingerprint], copy.key_id, copy.user)
+            == key.secret
+        )
 
         request = access_pb2.CreateAccessKeyRequest(copy=copy)
-        assert not (await Connection(east).write(rpc_methods.CREATE_ACCESS_KEY, request)).secret
+        assert not (await MirrorConnection(east).write(rpc_methods.CREATE_ACCESS_KEY, request)).secret
         request.copy.user = "admin"
         with pytest.raises(AlreadyExists):
-            await Connection(east).write(rpc_methods.CREATE_ACCESS_KEY, request)
+            await MirrorConnection(east).write(rpc_methods.CREATE_ACCESS_KEY, request)
 
         await east.users.withdraw_key(key.key_id)
         assert await differences(west, "keys") == []

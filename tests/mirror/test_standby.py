@@ -20,13 +20,13 @@ from raftmq.common import rpc_methods
 from raftmq.core.records.protobuf_wire import encode_record
 from raftmq.mirror import state_catalog
 from raftmq.mirror.batch_builder import pack
-from raftmq.mirror.connection import Connection
+from raftmq.mirror.connection import MirrorConnection
 from raftmq.mirror.destination import Destination
 from raftmq.mirror.findings import Kind
 from raftmq.mirror.source import Slice, SourceTopic
 from raftmq.protocols.amqp.declarations import Declaration
 from raftmq.settings import QueueSettings
-from raftmq.testing.cluster_launcher import configuration, started
+from raftmq.testing.cluster_launcher import configuration, running_cluster
 from raftmq.v1 import admin_pb2, rules_pb2
 from tests.support.mirrors import differences, mirroring
 
@@ -56,7 +56,12 @@ class Pair:
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def nodes(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Pair]:
     east, west = (LocalCluster(configuration(name, tmp_path_factory.mktemp(name), 1)) for name in ("east", "west"))
-    async with started(east), started(west), connect(east.bootstrap) as one, connect(west.bootstrap) as other:
+    async with (
+        running_cluster(east),
+        running_cluster(west),
+        connect(east.bootstrap) as one,
+        connect(west.bootstrap) as other,
+    ):
         yield Pair(one, other, west.bootstrap)
 
 
@@ -74,7 +79,7 @@ async def pair(nodes: Pair) -> AsyncIterator[Pair]:
 
 
 async def exported(client: Client, include: Sequence[str] = ()) -> dict[str, Any]:
-    return {one.kind: await one.export(Connection(client)) for one in state_catalog.copied_definitions(include)}
+    return {one.kind: await one.export(MirrorConnection(client)) for one in state_catalog.copied_definitions(include)}
 
 
 async def test_exchange_routes_publishes_to_its_queue_after_a_mirror_failover_and_after_a_failback(pair: Pair) -> None:
@@ -87,7 +92,7 @@ async def test_exchange_routes_publishes_to_its_queue_after_a_mirror_failover_an
     await east.queues.set_group(ORDERS, "work", QueueSettings(dead_letter_exchange="live~z-unrouted"))
     await east.policies.set("limit", ".*", {"max-length": 10}, vhost=VHOST)
     quorum = admin_pb2.AlterVirtualHostRequest(name=VHOST, default_queue_type="quorum")
-    await Connection(east).write(rpc_methods.ALTER_VIRTUAL_HOST, quorum)
+    await MirrorConnection(east).write(rpc_methods.ALTER_VIRTUAL_HOST, quorum)
     wanted = await exported(east)
     for count, (source, standby) in enumerate([(east, west), (west, east)], 1):
         async with mirroring(source, standby):
@@ -213,7 +218,7 @@ async def test_mirror_promotion_is_refused_until_policy_and_exchange_differences
 
 
 async def test_mirror_copies_acls_and_quotas_only_on_request(pair: Pair) -> None:
-    east = Connection(pair.east)
+    east = MirrorConnection(pair.east)
     kinds = (Kind.ACLS, Kind.QUOTAS)
     read = rules_pb2.ACCESS_OPERATION_READ
     write = rules_pb2.ACCESS_OPERATION_WRITE

@@ -14,7 +14,7 @@ from raftmq.core.metadata.queue_groups import QueueGroupRecord
 from raftmq.core.metadata.users import Users
 from raftmq.core.records.state_machine import StateKind
 from raftmq.mirror.findings import Kind
-from raftmq.mirror.state_catalog import KAFKA_STATES, LOCAL, STATES, State
+from raftmq.mirror.state_catalog import KAFKA_STATES, LOCAL, STATES, StateCategory
 
 RECORDS = (MetadataImage, TopicRecord, PartitionRecord, QueueGroupRecord, ExchangeRecord, Users)
 
@@ -31,7 +31,9 @@ def test_every_kind_of_difference_that_a_mirror_reports_is_declared_exactly_once
 
 
 @pytest.mark.parametrize("state", STATES, ids=lambda state: state.kind.value)
-def test_every_kind_of_mirrored_state_is_compared_with_the_source_or_has_a_documented_limitation(state: State) -> None:
+def test_every_kind_of_mirrored_state_is_compared_with_the_source_or_has_a_documented_limitation(
+    state: StateCategory,
+) -> None:
     assert state.definition or state.compared_by or state.limit
     assert state.limit or not state.option
     assert state.compared_by or not state.copied_by

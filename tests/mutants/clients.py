@@ -23,10 +23,10 @@ def new_number_for_a_retry(patch: Patch) -> None:
         if self._settings.idempotent:
             assert self._identity is not None
             batch.sequence = None
-            batch.number(self._identity, self._next_sequence)
+            batch.assign_sequence(self._identity, self._next_sequence)
             self._next_sequence += batch.count
 
-    patch.setattr(PartitionSender, "_number", number)
+    patch.setattr(PartitionSender, "_assign_sequence", number)
 
 
 @mutant(
@@ -55,7 +55,7 @@ def window_taken_back_in_reverse(patch: Patch) -> None:
         for batch in window:
             self._sealed.appendleft(batch)
 
-    patch.setattr(PartitionSender, "_take_back", take_back)
+    patch.setattr(PartitionSender, "_requeue_in_flight", take_back)
 
 
 @mutant(
@@ -69,7 +69,7 @@ def doubtful_batch_renumbered(patch: Patch) -> None:
     def unnumber(self: ProducerBatch) -> None:
         self.sequence = None
 
-    give_up = PartitionSender._give_up
+    give_up = PartitionSender._fail_oldest_batch
 
     def giving_up(self: PartitionSender, batch: ProducerBatch, error: Any) -> None:
         for other in self._sealed:
@@ -77,8 +77,8 @@ def doubtful_batch_renumbered(patch: Patch) -> None:
                 other.outcome = Outcome.NOT_APPLIED
         give_up(self, batch, error)
 
-    patch.setattr(ProducerBatch, "unnumber", unnumber)
-    patch.setattr(PartitionSender, "_give_up", giving_up)
+    patch.setattr(ProducerBatch, "clear_sequence", unnumber)
+    patch.setattr(PartitionSender, "_fail_oldest_batch", giving_up)
 
 
 @mutant(AREA)

@@ -22,7 +22,7 @@ READING = "tests/node/partition/test_compacted_reads.py"
 @mutant(AREA)
 def deletions_go_at_once(patch: Patch) -> None:
     """A tombstone is removed by the next compaction, regardless of its retention time"""
-    patch.setattr(policy, "old_deletions", lambda target, *times: target.before)
+    patch.setattr(policy, "tombstone_horizon", lambda target, *times: target.before)
 
 
 @mutant(AREA)

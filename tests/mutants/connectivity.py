@@ -60,7 +60,7 @@ def relapses_are_forgotten(patch: Patch) -> None:
 @mutant(AREA, PATHS, "test_peer_that_freezes_again_and_again_is_never_relayed")
 def link_blamed_for_a_frozen_peer(patch: Patch) -> None:
     """A peer's own pauses count as outages of the link to it."""
-    patch.setattr(PathFinder, "_give_up", lambda finder, peer: None)
+    patch.setattr(PathFinder, "_on_no_path", lambda finder, peer: None)
 
 
 @mutant(AREA, TUNNELS, "test_link_that_drops_only_large_packets_is_bypassed")
@@ -79,13 +79,19 @@ def relayed_peer_probed_directly(patch: Patch) -> None:
 @mutant(AREA, TUNNELS, "test_relay_holds_bounded_memory_for_a_target_that_reads_nothing")
 def relay_memory_unbounded(patch: Patch) -> None:
     """Each tunnel to a frozen node fills its whole window."""
-    patch.setattr(tunnel.Relay, "limit_memory", lambda relay: None)
+    patch.setattr(tunnel.Relay, "enforce_memory_limit", lambda relay: None)
 
 
 @mutant(AREA, PROGRESS, "test_node_without_a_replica_learns_of_a_new_leader_that_it_has_just_taken_for_dead")
 def leader_notice_dropped(patch: Patch) -> None:
     """A node drops the only announcement of a new leader, and forwards to the old one for good."""
-    rewrite(patch, ReplicaManager, "on_frame", "                    self._leading.learn(notice)", " " * 20 + "pass")
+    rewrite(
+        patch,
+        ReplicaManager,
+        "on_frame",
+        "                    self._leading.store_announcement(notice)",
+        " " * 20 + "pass",
+    )
 
 
 @mutant(

@@ -62,7 +62,7 @@ def commit_earlier_terms_by_counting(patch: Patch) -> None:
 @mutant(AREA)
 def no_first_entry(patch: Patch) -> None:
     """A new leader appends no entry of its own term, and waits for somebody else to."""
-    patch.setattr(Leader, "start", lambda self: self.membership_changed())
+    patch.setattr(Leader, "start", lambda self: self.on_membership_changed())
 
 
 @mutant(AREA)
@@ -109,7 +109,7 @@ def append_without_matching(patch: Patch) -> None:
 def keep_what_conflicts(patch: Patch) -> None:
     """A follower keeps its own entry where the leader has another one."""
 
-    @instead(patch, Follower, "_take")
+    @instead(patch, Follower, "_append_entry")
     def taking(take: Any, self: Follower, entry: Any) -> None:
         if entry.index > self.core.log.last:
             take(self, entry)
@@ -143,8 +143,8 @@ def rejection_counts_as_match(patch: Patch) -> None:
     def on_reply(self: Leader, reply: AppendReply) -> None:
         progress = self.replication.get(reply.source)
         if reply.rejected and progress is not None and reply.match_index <= self.core.log.last:
-            progress.accepted(reply.match_index, self.core.log.start, self.core.now)
-            self._matched(reply.source, progress.match_index)
+            progress.note_accepted(reply.match_index, self.core.log.start, self.core.now)
+            self._note_match(reply.source, progress.match_index)
         else:
             take(self, reply)
 
@@ -174,7 +174,7 @@ def old_mark_speaks_for_new_entries(patch: Patch) -> None:
     def truncated(self: Durability, index: LogIndex) -> None:
         self.index = min(self.index, LogIndex(index - 1))
 
-    patch.setattr(Durability, "truncated", truncated)
+    patch.setattr(Durability, "note_truncated", truncated)
 
 
 @mutant(AREA, "tests/node/partition/test_local_partitions.py", "test_reading_the_latest_offset_requires_a_quorum")
@@ -198,19 +198,19 @@ def read_round_reused(patch: Patch) -> None:
 def serve_before_the_first_entry(patch: Patch) -> None:
     """A new leader answers before an entry of its own term is applied."""
     patch.setattr(Leader, "can_serve", property(lambda self: True))
-    patch.setattr(Leader, "commits_own_term", property(lambda self: True))
+    patch.setattr(Leader, "has_committed_in_term", property(lambda self: True))
 
 
 @mutant(AREA, MEMBERSHIP, "test_joint_configuration_commits_nothing_without_both_majorities")
 def joint_quorum_of_the_new_half(patch: Patch) -> None:
     """In a joint configuration the incoming voters decide alone."""
-    patch.setattr(membership, "halves", lambda membership: (membership.voters,))
+    patch.setattr(membership, "voter_sets", lambda membership: (membership.voters,))
 
 
 @mutant(AREA, MEMBERSHIP, "test_single_server_membership_changes_cannot_create_disjoint_majorities")
 def change_before_the_first_entry(patch: Patch) -> None:
     """A leader changes the configuration before an entry of its own term is committed."""
-    patch.setattr(Leader, "commits_own_term", property(lambda self: True))
+    patch.setattr(Leader, "has_committed_in_term", property(lambda self: True))
 
 
 @mutant(AREA, TRANSFER, "test_leadership_transfer_first_catches_up_a_lagging_target")
@@ -221,7 +221,7 @@ def transfer_to_a_lagging_replica(patch: Patch) -> None:
         if self.transfer_target is not None:
             self.core.send_now(TimeoutNow(self.core.me, self.transfer_target, self.core.term))
 
-    patch.setattr(Leader, "_hand_over", hand_over)
+    patch.setattr(Leader, "_send_timeout_now", hand_over)
 
 
 @mutant(AREA, TRANSFER, "test_proposals_are_rejected_until_a_leadership_transfer_times_out")
@@ -240,7 +240,7 @@ def lead_without_a_quorum(patch: Patch) -> None:
 def payload_lost_on_resend(patch: Patch) -> None:
     """An append that is repeated leaves out its first entry."""
 
-    @instead(patch, RaftNode, "sent")
+    @instead(patch, RaftNode, "build_append")
     def sending(sent: Any, self: RaftNode, order: Any, entries: Any) -> Any:
         message = sent(self, order, entries)
         if len(entries) > 2 and entries[0].kind is EntryKind.DATA:

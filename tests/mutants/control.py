@@ -76,9 +76,9 @@ def old_notice_wins(patch: Patch) -> None:
 
     def learn(self: LeaderTable, notice: Any) -> None:
         self.known[notice.group] = notice
-        self._events.leader_known(notice)
+        self._events.on_leader_known(notice)
 
-    patch.setattr(LeaderTable, "learn", learn)
+    patch.setattr(LeaderTable, "store_announcement", learn)
 
 
 @mutant(AREA)

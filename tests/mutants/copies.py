@@ -32,7 +32,7 @@ def move_verifies_nothing(patch: Patch) -> None:
 @mutant(AREA, KEPT, "test_drain_and_removal_verify_the_metadata_of_the_nodes_that_stay")
 def node_leaves_unverified_metadata(patch: Patch) -> None:
     """A drain or removal ends although the metadata of a node that stays is damaged."""
-    rewrite(patch, Operations, "_drive", "if is_leaving and", "if False and")
+    rewrite(patch, Operations, "_advance_operation", "if is_leaving and", "if False and")
 
 
 @mutant(AREA, KEPT, "test_unrepairable_replica_stops_a_lower_factor_until_the_operation_is_cancelled")

@@ -38,7 +38,7 @@ front_end_mutant = mutant(
 @front_end_mutant
 def kafka_error_is_success(patch: Patch) -> None:
     """A Kafka producer receives a success response for a rejected batch."""
-    patch.setattr(kafka_records, "_failed", lambda index, code, message: {"index": index, "base_offset": 0})
+    patch.setattr(kafka_records, "_error_response", lambda index, code, message: {"index": index, "base_offset": 0})
 
 
 @mutant(

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from raftmq.client._consume.commits import CommitMetadata, Commits, Owned
+from raftmq.client._consume.commits import CommitMetadata, Commits, OwnedPartition
 from raftmq.client._consume.membership import Partition
 from raftmq.client.group_consumer import GroupConsumer
 from raftmq.client.retry import OutcomeTracker
@@ -27,9 +27,9 @@ REBALANCING = "tests/client/test_rebalancing.py"
 @mutant(AREA, GROUPS_MACHINE, "test_only_the_current_owner_of_a_partition_can_commit")
 def zombie_commits_count(patch: Patch) -> None:
     """Whoever commits is not asked whether it is a member that owns the partition."""
-    error = ConsumerGroup._rejection
+    error = ConsumerGroup._commit_error
     patch.setattr(ConsumerGroup, "expect_committer", lambda self, member_id: None)
-    patch.setattr(ConsumerGroup, "_rejection", lambda self, member_id, *what: error(self, "", *what))
+    patch.setattr(ConsumerGroup, "_commit_error", lambda self, member_id, *what: error(self, "", *what))
 
 
 @mutant(
@@ -70,8 +70,8 @@ def revocation_not_written(patch: Patch) -> None:
 def record_in_hand_committed(patch: Patch) -> None:
     """A record counts as done when it is given, not when the program comes back for more."""
 
-    @instead(patch, GroupConsumer, "_give")
-    def giving(give: Any, self: GroupConsumer, owned: Owned, after: int) -> None:
+    @instead(patch, GroupConsumer, "_note_returned")
+    def giving(give: Any, self: GroupConsumer, owned: OwnedPartition, after: int) -> None:
         give(self, owned, after)
         owned.done = after
 
@@ -117,4 +117,4 @@ def start_uncommitted(patch: Patch) -> None:
 @mutant(AREA, POSITIONS, "test_consumed_records_are_not_trimmed_while_a_group_coordinator_is_unreachable")
 def removed_unannounced(patch: Patch) -> None:
     """What all groups that a leader has heard of are done with goes at once."""
-    patch.setattr(ConsumedPositions, "agreed", lambda self, group, term, done_below: done_below)
+    patch.setattr(ConsumedPositions, "safe_deletion_offset", lambda self, group, term, done_below: done_below)

@@ -63,4 +63,4 @@ def denied_request_hides_a_bug(patch: Patch) -> None:
 )
 def writes_go_on_after_failed_upkeep(patch: Patch) -> None:
     """A node goes on writing and sending between the failure of a background task and the end of its process."""
-    rewrite(patch, Node, "_upkeep_ended", "self._fail(", "self._failed(")
+    rewrite(patch, Node, "_on_background_task_ended", "self._fail(", "self._on_failure(")

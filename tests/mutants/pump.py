@@ -164,7 +164,7 @@ def tail_forgets_too_early(patch: Patch) -> None:
 )
 def read_back_survives_a_truncation(patch: Patch) -> None:
     """What was read from disk before a truncation is used after it."""
-    patch.setattr(ReadBack, "truncated", lambda self: None)
+    patch.setattr(ReadBack, "on_log_truncated", lambda self: None)
 
 
 @mutant(AREA)

@@ -18,7 +18,7 @@ from raftmq.common.ids import LeaseId, Offset
 from raftmq.core.partition.message_deduplication import MessageIdOverlay, MessageIdTable
 from raftmq.core.partition.queues import command_handlers, state_codec
 from raftmq.core.partition.queues.commands import DONE, Cancel, Redrive, Status
-from raftmq.core.partition.queues.dead_letters import Parked
+from raftmq.core.partition.queues.dead_letters import DeadLetterStore
 from raftmq.core.partition.queues.delivery_state import Now, QueueCounter, QueueGroup
 from raftmq.core.partition.queues.leases import Lease, Leases
 from raftmq.core.partition.queues.offset_set import OffsetSet
@@ -36,7 +36,7 @@ from raftmq.node.queues.group_calls import GroupCalls
 from raftmq.node.queues.group_leader import GroupLeader
 from raftmq.node.queues.held_reader import HeldReader
 from raftmq.node.queues.lease_secrets import LeaseScope
-from raftmq.node.queues.peek import Peeked, PeekRequest
+from raftmq.node.queues.peek import PeekedRecord, PeekRequest
 from raftmq.node.queues.read_ahead import Lookahead
 from raftmq.node.queues.record_cache import Records
 from raftmq.node.queues.request_types import PublishRequest
@@ -63,7 +63,7 @@ STALE = "tests/node/broker/test_stale_tokens_and_offsets.py"
 @mutant(AREA, LEASES, "test_ack_after_lease_expiry_fails_without_affecting_other_leases")
 def ack_of_expired_lease_accepted(patch: Patch) -> None:
     """Time does not pass before what an entry asks for: a lease that is over still counts."""
-    patch.setattr(Queues, "_pass_time", lambda self, now: None)
+    patch.setattr(Queues, "_fire_timers", lambda self, now: None)
 
 
 @mutant(AREA, LEASES, "test_leased_record_is_not_redelivered_and_can_be_acked_until_the_lease_deadline")
@@ -116,7 +116,7 @@ def retry_not_counted(patch: Patch) -> None:
     """A record that fails counts as one that was given back."""
 
     def failing(group: QueueGroup, offset: int, *_: Any) -> Any:
-        group.give_back(offset, _[-1])
+        group.requeue(offset, _[-1])
         return Status.OK
 
     patch.setattr(command_handlers, "_fail", failing)
@@ -125,13 +125,13 @@ def retry_not_counted(patch: Patch) -> None:
 @mutant(AREA, KEEPING, "test_dead_letters_survive_a_restart")
 def parked_lost_at_restart(patch: Patch) -> None:
     """Why a record is parked is not written down."""
-    patch.setattr(Parked, "encode", lambda self, offset: None)
+    patch.setattr(DeadLetterStore, "encode", lambda self, offset: None)
 
 
 @mutant(AREA, KEEPING, "test_retention_deletes_in_flight_delayed_or_dead_lettered_records_only_after_saving_a_copy")
 def trim_takes_leased_records(patch: Patch) -> None:
     """A trim takes records that a worker has, or that were kept aside."""
-    patch.setattr(Queues, "bound", lambda self, wanted: wanted)
+    patch.setattr(Queues, "deletable_below", lambda self, wanted: wanted)
 
 
 @mutant(AREA, KEEPING, "test_retention_keeps_delayed_messages_and_records_that_the_queue_has_not_loaded_from_the_log")
@@ -175,13 +175,13 @@ def another_verdict_is_a_duplicate(patch: Patch) -> None:
 @mutant(AREA, TOGETHER, "test_ack_and_publish_with_an_already_used_idempotency_key_does_not_publish_again")
 def known_work_published_again(patch: Patch) -> None:
     """A batch with verdicts does not ask whether its work was done before."""
-    patch.setattr(SettledBatches, "_remembers", lambda self, group, key: False)
+    patch.setattr(SettledBatches, "_is_processed", lambda self, group, key: False)
 
 
 @mutant(AREA, TOGETHER, "test_ack_and_publish_calls_for_different_messages_are_pipelined")
 def verdicts_under_way_forgotten(patch: Patch) -> None:
     """A leader decides on a batch with verdicts as if those it has proposed already had never been."""
-    patch.setattr(SettledBatches, "proposed", lambda self, index, settles: None)
+    patch.setattr(SettledBatches, "note_proposed", lambda self, index, settles: None)
 
 
 # -- caught by workers in the simulation -------------------------------------------------------------------------------
@@ -208,7 +208,7 @@ def lease_counted_from_the_answer(patch: Patch) -> None:
 @mutant(AREA, SETTLING, "test_ack_rejected_after_a_lost_response_has_an_unknown_outcome")
 def doubtful_verdict_told_refused(patch: Patch) -> None:
     """A client says that a verdict was surely not taken, of which an attempt before may have counted."""
-    patch.setattr(acknowledgements, "_rejection", lambda error, doubtful: status.from_message(error))
+    patch.setattr(acknowledgements, "_to_settle_error", lambda error, doubtful: status.from_message(error))
 
 
 @mutant(AREA)
@@ -249,7 +249,7 @@ def published_without_its_verdicts(patch: Patch) -> None:
 )
 def published_on_a_lease_that_is_over(patch: Patch) -> None:
     """Nobody asks whether the verdicts that go with a batch will count."""
-    patch.setattr(Queues, "objection", lambda self, settles, log_tick: "")
+    patch.setattr(Queues, "settlement_problem", lambda self, settles, log_tick: "")
 
 
 @mutant(AREA)
@@ -345,7 +345,7 @@ def letter_of_another(patch: Patch) -> None:
     """Of several dead letters each is copied with the record of the first."""
 
     @instead(patch, peek, "peek")
-    async def mixing(original: Any, self: GroupCalls, request: PeekRequest) -> tuple[list[Peeked], Any]:
+    async def mixing(original: Any, self: GroupCalls, request: PeekRequest) -> tuple[list[PeekedRecord], Any]:
         found, following = await original(self, request)
         if request.unrouted:
             found = [replace(one, record=found[0].record) for one in found]
@@ -358,7 +358,7 @@ def letter_of_another(patch: Patch) -> None:
 @mutant(AREA, ON_TIME, "test_message_ttl_does_not_expire_a_leased_message_or_a_redriven_dead_letter")
 def expired_not_parked(patch: Patch) -> None:
     """What expires is gone, though its group parks it."""
-    patch.setattr(QueueGroup, "lose", QueueGroup.close)
+    patch.setattr(QueueGroup, "discard_undelivered", QueueGroup.close)
 
 
 @mutant(AREA, ON_TIME, "test_message_awaiting_a_retry_expires_by_its_ttl_even_after_the_log_was_trimmed_past_it")
@@ -394,10 +394,10 @@ def releases_without_limit(patch: Patch) -> None:
     """A message comes back however often it was delivered."""
 
     def coming_back(group: QueueGroup, offset: int, _error: str, now: Now) -> Status:
-        group.give_back(offset, now)
+        group.requeue(offset, now)
         return Status.OK
 
-    patch.setattr(command_handlers, "_come_back", coming_back)
+    patch.setattr(command_handlers, "_requeue_or_dead_letter", coming_back)
 
 
 @mutant(AREA, ON_TIME, "test_messages_left_out_of_a_receive_by_max_bytes_do_not_use_up_a_delivery_attempt")
@@ -427,16 +427,18 @@ def active_worker_forgotten(patch: Patch) -> None:
 @mutant(AREA, OWN, "test_lease_of_a_single_message_can_be_extended_or_shortened")
 def own_lease_not_found(patch: Patch) -> None:
     """A message that has got a deadline of its own is looked for in the lease that granted it."""
-    patch.setattr(Leases, "holding", lambda self, number, secret, _, tick: (number, self.named(number, secret, tick)))
+    patch.setattr(
+        Leases, "find_holder", lambda self, number, secret, _, tick: (number, self.find_live(number, secret, tick))
+    )
 
 
 @mutant(AREA, OWN, "test_lease_of_a_single_message_can_be_extended_or_shortened")
 def own_lease_only_grows(patch: Patch) -> None:
     """The lease of a single message is made longer, but never shorter."""
 
-    @instead(patch, command_handlers, "retime")
+    @instead(patch, command_handlers, "change_lease_deadline")
     def retiming(retime: Any, group: QueueGroup, op: Any, now: Now) -> Any:
-        lease = group.leases.holding(op.lease, op.secret, op.offsets[0], now.log_tick)[1]
+        lease = group.leases.find_holder(op.lease, op.secret, op.offsets[0], now.log_tick)[1]
         return retime(group, replace(op, lease_ms=max(op.lease_ms, lease.deadline - now.log_tick if lease else 0)), now)
 
 
@@ -444,7 +446,7 @@ def own_lease_only_grows(patch: Patch) -> None:
 def own_lease_ends_with_the_others(patch: Patch) -> None:
     """A message that leaves its lease keeps the deadline of that, if it is the earlier one."""
 
-    @instead(patch, Lease, "part")
+    @instead(patch, Lease, "split_off")
     def parting(part: Any, self: Lease, deadline: int, *rest: Any) -> Any:
         return part(self, min(deadline, self.deadline), *rest)
 
@@ -464,7 +466,7 @@ def late_ack_of_what_another_has(patch: Patch) -> None:
 @mutant(AREA, OWN, "test_ack_after_lease_expiry_fails_while_an_earlier_message_of_its_key_is_leased_again")
 def late_ack_overtakes(patch: Patch) -> None:
     """A late acknowledgement counts though an earlier message of its key is to come again."""
-    patch.setattr(command_handlers, "_overtakes", lambda *_: False)
+    patch.setattr(command_handlers, "_would_overtake", lambda *_: False)
 
 
 @mutant(AREA, OWN, "test_first_delivery_time_survives_redelivery_and_failover")
@@ -485,7 +487,7 @@ def key_run_goes_on_after_failure(patch: Patch) -> None:
         run = self._key_run
         self._key_run = None
         if run is not None:
-            run.go_on()
+            run.release_next()
 
     patch.setattr(QueueMessage, "_leave_key", leaving)
 
@@ -498,7 +500,7 @@ def key_run_acknowledged_side_by_side(patch: Patch) -> None:
     def acknowledging(acknowledge: Any, self: KeyRun, message: QueueMessage, answer: Any) -> None:
         message._key_run = None
         self._worker._settler(message.partition).ack_together([(message.token, answer)])
-        self.go_on()
+        self.release_next()
 
 
 @mutant(AREA, IDS, "test_record_with_a_repeated_deduplication_id_gets_the_offset_of_the_first_record")
@@ -548,8 +550,8 @@ def every_acknowledgement_lingers(patch: Patch) -> None:
 @mutant(AREA, "tests/node/partition/test_depth_limits.py", "test_uncommitted_records_count_toward_the_depth_limit")
 def partition_half_as_deep(patch: Patch) -> None:
     """A leader takes a partition for half as deep as it is."""
-    beyond = Depth.beyond
-    patch.setattr(Depth, "beyond", lambda self, limit, part=1, whole=1: beyond(self, limit, 2 * part, whole))
+    beyond = Depth.exceeded_limit
+    patch.setattr(Depth, "exceeded_limit", lambda self, limit, part=1, whole=1: beyond(self, limit, 2 * part, whole))
 
 
 @mutant(AREA)

@@ -103,7 +103,7 @@ def file_replaced_with_an_unreadable_one(patch: Patch) -> None:
 @mutant(AREA, FILES, "test_damaged_file_is_not_split_while_it_is_absent")
 def absent_file_split(patch: Patch) -> None:
     """The catalog lists a link that could not be made, so the remains of its entries go with the first name."""
-    rewrite(patch, Rewriter, "_kept", " or remains.content.length", "")
+    rewrite(patch, Rewriter, "_segment_for_missing_run", " or remains.content.length", "")
 
 
 @mutant(AREA, REPAIRS, "test_records_that_the_disk_refuses_to_read_cannot_be_given_up_and_return_with_the_disk")

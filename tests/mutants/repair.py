@@ -22,7 +22,7 @@ from raftmq.node.storage.segments.catalog import Catalog, Segment
 from raftmq.node.storage.segments.mover import Mover
 from raftmq.node.storage.segments.rewriter import Rewriter
 from raftmq.node.storage.segments.salvage import Remains
-from raftmq.testing.sim.scenarios.retention_scenario import History
+from raftmq.testing.sim.scenarios.retention_scenario import CommittedLog
 from tests.mutants.table import Patch, mutant, rewrite
 
 AREA = "repair"
@@ -39,13 +39,13 @@ PARITY_FILES = "tests/node/storage/parity/test_files.py"
 @mutant(AREA, REBUILDS, "test_replica_rebuild_waits_until_the_other_replicas_form_a_quorum")
 def rebuild_costs_the_quorum(patch: Patch) -> None:
     """A damaged replica starts again empty while another is down, which leaves its group without a quorum."""
-    rewrite(patch, ReplicaRebuilder, "consent", "leadership.in_sync.caught_up(now)", "replica.voters()")
+    rewrite(patch, ReplicaRebuilder, "allow_rebuild", "leadership.in_sync.caught_up(now)", "replica.voters()")
 
 
 @mutant(AREA, REBUILDS, "test_leader_allows_only_one_of_three_replicas_at_a_time_to_discard_its_data_and_rebuild")
 def two_replicas_rebuilt_at_once(patch: Patch) -> None:
     """A leader lets a second replica start again empty before the first has done so."""
-    rewrite(patch, ReplicaRebuilder, "consent", " - leadership.rebuilding", "")
+    rewrite(patch, ReplicaRebuilder, "allow_rebuild", " - leadership.rebuilding", "")
 
 
 @mutant(AREA, REBUILDS, "test_replica_does_not_rebuild_with_a_leaders_permission_from_an_earlier_term")
@@ -57,7 +57,7 @@ def outdated_consent_used(patch: Patch) -> None:
 @mutant(AREA, REBUILDS, "test_leader_with_a_damaged_log_refuses_a_followers_request_to_rebuild")
 def damaged_leader_consents(patch: Patch) -> None:
     """A replica starts again empty although its leader cannot read everything that it has to send."""
-    rewrite(patch, ReplicaRebuilder, "consent", "replica in self._host.damage.replicas()", "False")
+    rewrite(patch, ReplicaRebuilder, "allow_rebuild", "replica in self._host.damage.replicas()", "False")
 
 
 @mutant(AREA, REBUILDS, "test_rebuild_is_refused_without_disk_space_for_a_second_copy")
@@ -75,19 +75,19 @@ def damaged_copy_dropped_early(patch: Patch) -> None:
 @mutant(AREA, REPAIRS, "test_recovery_restores_replica_data_quarantined_by_an_older_release")
 def set_aside_data_ignored(patch: Patch) -> None:
     """A recovery continues with empty replicas, and deletes the intact data that was set aside."""
-    patch.setattr(ReplicaOpener, "_taken_back", lambda self, replica: None)
+    patch.setattr(ReplicaOpener, "_recover_set_aside", lambda self, replica: None)
 
 
 @mutant(AREA, REPAIRS, "test_recovery_plan_lists_the_damaged_data_that_it_would_lose")
 def recovery_plan_hides_damaged_copies(patch: Patch) -> None:
     """An operator confirms a recovery without learning that it deletes damaged data with more records."""
-    rewrite(patch, planning, "_lost", " or state.damaged_end_offset", "")
+    rewrite(patch, planning, "_describe_lost_group", " or state.damaged_end_offset", "")
 
 
 @mutant(AREA, REPAIRS, "test_quorum_recovery_makes_halted_replicas_non_voting_and_then_rebuilds_them")
 def halted_replica_keeps_its_vote_in_a_recovery(patch: Patch) -> None:
     """Halted replicas can still form the old majority if they are repaired after a recovery."""
-    rewrite(patch, RecoveryParticipant, "stand_back", "self._owner.write([PutReplica(replica.row)])", "pass")
+    rewrite(patch, RecoveryParticipant, "prepare_recovery", "self._owner.write([PutReplica(replica.row)])", "pass")
 
 
 @mutant(AREA, REPAIRS, "test_damaged_replicas_keep_serving_while_the_intact_copy_is_offline")
@@ -123,7 +123,7 @@ def foreign_file_salvaged(patch: Patch) -> None:
 @mutant(AREA, FILES, "test_partly_repaired_segment_keeps_its_corrupt_file_until_every_entry_is_recovered")
 def damaged_file_removed_too_early(patch: Patch) -> None:
     """A file is removed once one of its missing runs is repaired, although it is the best copy of another."""
-    rewrite(patch, Rewriter, "_kept", "if not is_first:", "if False:")
+    rewrite(patch, Rewriter, "_segment_for_missing_run", "if not is_first:", "if False:")
 
 
 @mutant(AREA, FILES, "test_orphan_file_cleanup_at_any_step_of_a_segment_repair_loses_no_entry")
@@ -147,31 +147,31 @@ def start_without_the_segment_directory(patch: Patch) -> None:
 @mutant(AREA, DAMAGE, "test_segment_files_whose_metadata_is_corrupt_are_kept_until_their_replica_is_deleted")
 def files_of_a_damaged_catalog_removed(patch: Patch) -> None:
     """The files of a log are removed as garbage because their list cannot be read."""
-    rewrite(patch, Catalog, "unlisted", "in self.get(generation)", "in self.logs.get(generation, ())")
+    rewrite(patch, Catalog, "unlisted_files", "in self.get(generation)", "in self.logs.get(generation, ())")
 
 
 @mutant(AREA, REPAIRS, "test_operator_can_accept_the_loss_of_a_corrupt_record_after_a_quorum_recovery")
 def giving_up_waits_for_lost_disks(patch: Patch) -> None:
     """Records cannot be given up until disks respond that were declared lost."""
-    patch.setattr(cluster_operations, "taken", tuple)
+    patch.setattr(cluster_operations, "existing_replicas", tuple)
 
 
 @mutant(AREA, REPAIRS, "test_accept_data_loss_command_succeeds_if_the_first_replica_applies_it_and_another_times_out")
 def giving_up_fails_after_its_effect(patch: Patch) -> None:
     """The operator gets an error although another replica has given the records up."""
-    rewrite(patch, Repairer, "give_up", "if not given_up:", "if True:")
+    rewrite(patch, Repairer, "abandon_lost_records", "if not given_up:", "if True:")
 
 
 @mutant(AREA, REPAIRS, "test_accepting_the_loss_of_two_ranges_returns_a_partial_count_if_the_second_fails")
 def giving_up_denies_a_partial_effect(patch: Patch) -> None:
     """A replica reports that it has changed nothing, although it has given up some of the records."""
-    rewrite(patch, Repairer, "_give_up", "obstacle and not given_up", "obstacle")
+    rewrite(patch, Repairer, "_abandon_locally", "obstacle and not given_up", "obstacle")
 
 
 @mutant(AREA, REPAIRS, "test_simulator_invariant_fails_if_a_lost_record_is_skipped_without_an_operator_accepting_it")
 def checker_accepts_any_placeholder(patch: Patch) -> None:
     """The simulator overlooks a replica that has replaced readable records with a placeholder."""
-    rewrite(patch, History, "original", "start >= end or", "True or")
+    rewrite(patch, CommittedLog, "original", "start >= end or", "True or")
 
 
 @mutant(

@@ -50,9 +50,9 @@ def least_watermark_ignored(patch: Patch) -> None:
     """A reader that asks for its own writes is answered whatever the watermark is."""
 
     async def reached(self: LocalPartitions, group_id: Any, offset: Any, wait_ms: int) -> None:
-        self._led(group_id)
+        self._require_leader(group_id)
 
-    patch.setattr(LocalPartitions, "reached", reached)
+    patch.setattr(LocalPartitions, "wait_for_offset", reached)
 
 
 @mutant(AREA)
@@ -101,7 +101,7 @@ def forgotten_duplicate_not_waited_for(patch: Patch) -> None:
 )
 def all_means_quorum(patch: Patch) -> None:
     """ALL is answered when a majority holds the record."""
-    patch.setattr(InSyncSet, "held_by_all", lambda self, now: LogIndex(1 << 60))
+    patch.setattr(InSyncSet, "index_on_all_replicas", lambda self, now: LogIndex(1 << 60))
 
 
 @mutant(AREA, IN_SYNC, "test_acks_all_waits_for_every_live_replica_until_the_maximum_lag_has_passed_since_the_election")
@@ -222,7 +222,7 @@ def deposed_leader_denies_an_offset(patch: Patch) -> None:
         if offset > bounds.high_watermark:
             raise OffsetOutOfRange(f"offset {offset} is beyond the end", field="offset")
 
-    patch.setattr(LocalPartitions, "_readable", readable)
+    patch.setattr(LocalPartitions, "_check_in_bounds", readable)
 
 
 @mutant(AREA, IN_SYNC, "test_probation_never_costs_an_admission_or_a_required_copy")

@@ -9,7 +9,7 @@ from raftmq.node.transport import liveness_probe, peer_rpc_client, peer_stream, 
 from raftmq.node.transport.transport import GrpcTransport
 from raftmq.node.transport.wire import headers, outbound
 from raftmq.node.transport.wire.grpc_call import Call
-from raftmq.node.transport.wire.http2_connection import Connection
+from raftmq.node.transport.wire.http2_connection import Http2Connection
 from raftmq.node.transport.wire.inbound import InboundCall
 from tests.mutants.table import Patch, instead, mutant
 
@@ -26,7 +26,7 @@ WIRE = "tests/node/transport/test_http2_connection.py"
 def no_connection_credit(patch: Patch) -> None:
     """The flow-control window of a connection is never replenished, so each link stalls after 2 GiB."""
 
-    patch.setattr(Connection, "_count_received", lambda self, _size: None)
+    patch.setattr(Http2Connection, "_count_received", lambda self, _size: None)
 
 
 @mutant(AREA, WIRE, "test_http2_window_update_is_sent_while_a_large_data_frame_is_still_arriving")
@@ -92,7 +92,7 @@ def one_forward_connection(patch: Patch) -> None:
 @mutant(AREA, PROXIES, "test_unresponsive_peer_behind_a_proxy_fails_calls_with_unknown_outcome_and_later_reconnects")
 def trust_the_ping_of_a_proxy(patch: Patch) -> None:
     """A stream relies on HTTP/2 pings, which a proxy answers even if the node behind it is unreachable."""
-    patch.setattr(Connection, "use_keepalive", lambda _self, _send: None)
+    patch.setattr(Http2Connection, "use_keepalive", lambda _self, _send: None)
 
 
 @mutant(AREA, PEER_STREAM, "test_peer_is_not_reported_lost_when_its_proxy_restarts")
@@ -141,8 +141,8 @@ def repeat_any_failed_call(patch: Patch) -> None:
 def ignore_header_table_size(patch: Patch) -> None:
     """A smaller HPACK table size is not confirmed, so a strict peer closes the connection."""
 
-    @instead(patch, Connection, "_on_settings")
-    def on_settings(original: Any, self: Connection, settings: Any) -> None:
+    @instead(patch, Http2Connection, "_on_settings")
+    def on_settings(original: Any, self: Http2Connection, settings: Any) -> None:
         original(self, settings)
         self._table_size_update = None
 

@@ -34,8 +34,8 @@ def producers_missing_from_the_snapshot(patch: Patch) -> None:
 )
 def metadata_index_not_rebuilt(patch: Patch) -> None:
     """A node that reads the metadata from rows does not rebuild the index of how many replicas each node holds."""
-    reindexed = MetadataImage.reindexed
-    patch.setattr(MetadataImage, "reindexed", lambda self: replace(reindexed(self), loads={}))
+    reindexed = MetadataImage.with_rebuilt_indexes
+    patch.setattr(MetadataImage, "with_rebuilt_indexes", lambda self: replace(reindexed(self), loads={}))
 
 
 def _row(patch: Patch, other: Any) -> None:
@@ -81,7 +81,9 @@ def state_paged_before_the_upgrade(patch: Patch) -> None:
 @mutant(AREA, TESTS, "test_state_from_an_interrupted_snapshot_stream_is_discarded")
 def interrupted_state_kept(patch: Patch) -> None:
     """The rows of an interrupted stream stay on disk beside those of the stream that resumes it."""
-    take = IncomingSnapshot.take
+    take = IncomingSnapshot.accept_part
     patch.setattr(
-        IncomingSnapshot, "take", lambda self, part: [op for op in take(self, part) if not isinstance(op, DropState)]
+        IncomingSnapshot,
+        "accept_part",
+        lambda self, part: [op for op in take(self, part) if not isinstance(op, DropState)],
     )

@@ -85,7 +85,7 @@ def move_outlives_a_trim(patch: Patch) -> None:
 @mutant(AREA, CRASHES, FAULTS)
 def truncated_segment_extended(patch: Patch) -> None:
     """New entries are appended to a segment file behind the truncated ones that they replace."""
-    rewrite(patch, store, "truncated", ", is_sealed=True", "")
+    rewrite(patch, store, "truncate_change", ", is_sealed=True", "")
 
 
 @mutant(AREA, CRASHES, "test_log_read_returns_all_batches_if_they_move_from_rocksdb_to_a_segment_mid_read")
@@ -134,4 +134,4 @@ def summary_forgets_open_transactions(patch: Patch) -> None:
 @mutant(AREA, SUMMARIES, "test_mismatched_or_corrupt_log_summary_is_ignored")
 def summary_ahead_of_the_state(patch: Patch) -> None:
     """A summary is used although it covers entries that the state machine will apply again."""
-    rewrite(patch, log_summary, "_stored", " <= applied", "")
+    rewrite(patch, log_summary, "_load_stored_summary", " <= applied", "")

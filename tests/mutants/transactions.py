@@ -10,7 +10,7 @@ from raftmq.common.ids import Offset
 from raftmq.core.consumer_groups.group import ConsumerGroup
 from raftmq.core.consumer_groups.pending_offsets import ProducerEpoch
 from raftmq.core.partition.queues.state_machine import Queues
-from raftmq.core.partition.transactions import Aborted, BatchFilter, Transactions
+from raftmq.core.partition.transactions import AbortedTransaction, BatchFilter, Transactions
 from raftmq.core.transactions import commands, transaction
 from raftmq.core.transactions.state_machine import TransactionsMachine
 from raftmq.core.transactions.transaction import State, Transaction
@@ -30,7 +30,7 @@ DECIDING = "tests/core/transactions/test_state_machine.py"
 def end_not_taken_up(patch: Patch) -> None:
     """The next coordinator does not go on with ends that some partitions have yet to hear of"""
 
-    @instead(patch, TransactionCoordinator, "_due")
+    @instead(patch, TransactionCoordinator, "_due_tasks")
     def looking(due: Any, self: TransactionCoordinator, at: Any, machine: TransactionsMachine) -> Any:
         known = machine.unsettled
         machine.unsettled = {name: None for name in known if not machine.transactions[name].state.is_ending}
@@ -48,7 +48,7 @@ def empty_end_replaces_another(patch: Patch) -> None:
         self: TransactionCoordinator, at: Any, name: str, producer: tuple[int, int], timeout_ms: int,
         *, commit: bool, keep_epoch: bool,
     ) -> Any:  # fmt: skip
-        spare = await self._spare(await self._known(at, name, timeout_ms))
+        spare = await self._allocate_spare_id(await self._require_transaction(at, name, timeout_ms))
         return await self._change(at, name, commands.End(*producer, commit, spare, keep_epoch), timeout_ms)
 
     patch.setattr(TransactionCoordinator, "end", at_once)
@@ -58,7 +58,7 @@ def empty_end_replaces_another(patch: Patch) -> None:
         last = known.ended
         is_next = known.is_of(asked.producer_id, asked.epoch) and last is not None
         if known.state.is_ending and is_next and not last.is_of(asked.producer_id, asked.epoch):
-            return transaction._decided(known, asked.commit, *rest, keep_epoch=keep_epoch)
+            return transaction._with_decision(known, asked.commit, *rest, keep_epoch=keep_epoch)
         decided: Transaction = end(known, asked, *rest, keep_epoch=keep_epoch)
         return decided
 
@@ -94,7 +94,7 @@ def fenced_by_hearsay(patch: Patch) -> None:
     async def believed(self: TransactionCoordinator, at: Any, timeout_ms: int) -> TransactionsMachine:
         return self.machine(at)
 
-    patch.setattr(TransactionCoordinator, "confirmed", believed)
+    patch.setattr(TransactionCoordinator, "linearizable_state", believed)
 
 
 @mutant(AREA)
@@ -112,14 +112,14 @@ def coordinator_not_asked(patch: Patch) -> None:
 @mutant(AREA, LATE, "test_batch_overtaken_by_its_transactions_end_marker_is_rejected")
 def enlistment_not_voided(patch: Patch) -> None:
     """A batch that waited for the coordinator is appended although its transaction has ended meanwhile"""
-    patch.setattr(Enlistments, "void", lambda self, producer_id: None)
+    patch.setattr(Enlistments, "invalidate", lambda self, producer_id: None)
 
 
 @mutant(AREA)
 def marker_of_the_same_epoch(patch: Patch) -> None:
     """The end of a transaction leaves its producer in the epoch that it was in"""
 
-    @instead(patch, TransactionEnds, "tell")
+    @instead(patch, TransactionEnds, "send_markers")
     async def telling(tell: Any, self: TransactionEnds, end: Any, *rest: Any) -> None:
         await tell(self, replace(end, epoch_after=end.epoch), *rest)
 
@@ -134,7 +134,7 @@ def ends_not_numbered(patch: Patch) -> None:
 def late_end_of_offsets(patch: Patch) -> None:
     """A consumer group takes an end that comes again, late, for that of the offsets which are in doubt by then"""
 
-    @instead(patch, ProducerEpoch, "knows_end")
+    @instead(patch, ProducerEpoch, "has_applied_marker")
     def knowing(knows_end: Any, *given: Any, **more: Any) -> Any:
         return knows_end(*given, **{**more, "number": 0})
 
@@ -183,7 +183,7 @@ def open_records_read(patch: Patch) -> None:
 def aborted_for_good(patch: Patch) -> None:
     """With an aborted transaction, readers leave out what its producer commits next"""
 
-    def unending(aborted: Sequence[Aborted]) -> BatchFilter:
+    def unending(aborted: Sequence[AbortedTransaction]) -> BatchFilter:
         return BatchFilter(replace(one, marker=Offset(1 << 60)) for one in aborted)
 
     patch.setattr(partition_reader, "BatchFilter", unending)
@@ -200,17 +200,19 @@ def open_means_aborted_after_a_restart(patch: Patch) -> None:
     @instead(patch, Transactions, "finish_loading")
     def restoring(restore: Any, self: Transactions, *rest: Any) -> None:
         restore(self, *rest)
-        self.aborted_in_the_dark = [Aborted(one, first, Offset(1 << 60)) for one, first in self._open.items()]  # type: ignore[attr-defined]
+        self.aborted_in_the_dark = [
+            AbortedTransaction(one, first, Offset(1 << 60)) for one, first in self._open.items()
+        ]  # type: ignore[attr-defined]
 
     @instead(patch, Transactions, "aborted_in")
-    def found(aborted_in: Any, self: Transactions, *rest: Any) -> list[Aborted]:
+    def found(aborted_in: Any, self: Transactions, *rest: Any) -> list[AbortedTransaction]:
         return [*aborted_in(self, *rest), *getattr(self, "aborted_in_the_dark", ())]
 
 
 @mutant(AREA, COORDINATING, "test_aborted_records_stay_hidden_when_the_log_is_trimmed_during_a_read")
 def aborted_and_forgotten(patch: Patch) -> None:
     """What was aborted is given to a reader if it is removed from the log under the read"""
-    patch.setattr(Transactions, "aborted", property(Present))
+    patch.setattr(Transactions, "aborted_history", property(Present))
 
 
 class Present:
@@ -219,5 +221,5 @@ class Present:
     def __init__(self, transactions: Transactions) -> None:
         self._transactions = transactions
 
-    def between(self, first: Offset, end: Offset) -> list[Aborted]:
+    def between(self, first: Offset, end: Offset) -> list[AbortedTransaction]:
         return self._transactions.aborted_in(first, end)

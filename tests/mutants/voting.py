@@ -67,7 +67,7 @@ def vote_twice(patch: Patch) -> None:
     def vote_for(self: Core, candidate: Any) -> None:
         self.hard_state = HardState(self.term, candidate)
 
-    answer = voting.answer
+    answer = voting.answer_vote_request
 
     def answering(core: Core, request: Any) -> None:
         if not request.pre_vote and request.term == core.term and core.leader is None:
@@ -75,7 +75,7 @@ def vote_twice(patch: Patch) -> None:
         answer(core, request)
 
     patch.setattr(Core, "vote_for", vote_for)
-    patch.setattr(voting, "answer", answering)
+    patch.setattr(voting, "answer_vote_request", answering)
 
 
 @mutant(
@@ -122,7 +122,7 @@ def suspect_votes(patch: Patch) -> None:
 )
 def loss_not_noticed(patch: Patch) -> None:
     """The sync checkpoint is not compared with what the disk holds."""
-    patch.setattr(memory_store, "loss", lambda mark, boot_count, sequence: None)
+    patch.setattr(memory_store, "detect_loss", lambda mark, boot_count, sequence: None)
 
 
 @mutant(
@@ -133,13 +133,13 @@ def loss_not_noticed(patch: Patch) -> None:
 def suspect_keeps_its_term(patch: Patch) -> None:
     """A disk that lost what it synced does not rise above the terms in which it may have voted."""
 
-    @instead(patch, lost_write_detection, "suspect")
+    @instead(patch, lost_write_detection, "mark_suspect")
     def judging(judge: Any, rows: Any, mark: Any, before: Any, *known: Any) -> Any:
         judged = judge(rows, mark, before, *known)
         kept = tuple(replace(row, suspect=True) for row in rows)
         return replace(judged, rows=kept)
 
-    patch.setattr(memory_store, "suspect", judging)
+    patch.setattr(memory_store, "mark_suspect", judging)
 
 
 @mutant(AREA, "tests/node/replica/test_manager.py", "test_restarted_follower_is_in_sync_only_after_an_append_reply")
@@ -156,7 +156,7 @@ def suspect_counts_as_in_sync(patch: Patch) -> None:
 def believe_answers_of_a_removed_replica(patch: Patch) -> None:
     """What a replica acknowledged before it was removed counts for the one that comes back to the same disk."""
 
-    @instead(patch, ProgressTracker, "membership_changed")
+    @instead(patch, ProgressTracker, "on_membership_changed")
     def changing(changed: Any, self: ProgressTracker) -> None:
         changed(self)
         for progress in self._progress.values():
@@ -177,4 +177,4 @@ def election_timeouts_alike(patch: Patch) -> None:
 @mutant(AREA, OLD_COPIES, "test_rolled_back_node_does_not_help_elect_a_leader_missing_committed_data")
 def older_copies_unnoticed(patch: Patch) -> None:
     """Nobody tells a disk that was put back from an older copy from the one that it was."""
-    patch.setattr(disk_rollback_detection, "_knows", lambda *epochs: True)
+    patch.setattr(disk_rollback_detection, "_is_consistent_with", lambda *epochs: True)

@@ -63,10 +63,10 @@ def test_driver_of_operations_survives_an_expected_error_but_not_a_bug(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     leader = cluster.leader()
-    monkeypatch.setattr(Operations, "_round", lambda _: end_with(EXPECTED))
+    monkeypatch.setattr(Operations, "_run_round", lambda _: end_with(EXPECTED))
     cluster.do(leader, cluster.node_core(leader).operations.drain_node(cluster.others(leader)[0], 10_000))
     cluster.pass_time(2)
-    monkeypatch.setattr(Operations, "_round", lambda _: end_with(BUG))
+    monkeypatch.setattr(Operations, "_run_round", lambda _: end_with(BUG))
     expect_stop(cluster, BUG)
 
 

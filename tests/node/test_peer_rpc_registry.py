@@ -18,14 +18,14 @@ async def parse(request: bytes, _timeout_ms: int) -> bytes:
 
 
 async def test_merging_two_peer_rpc_method_tables_makes_the_methods_of_both_callable() -> None:
-    table = PeerMethods.joined(PeerMethods({"echo": echo}), PeerMethods({"parse": parse}))
+    table = PeerMethods.merge(PeerMethods({"echo": echo}), PeerMethods({"parse": parse}))
     assert await table.call("echo", b"hello", 7) == b"hello within 7"
     assert await table.call("parse", b"", 7) == b""
 
 
 def test_peer_rpc_method_cannot_be_registered_twice() -> None:
     with pytest.raises(AssertionError, match="echo"):
-        PeerMethods.joined(PeerMethods({"echo": echo}), PeerMethods({"echo": parse}))
+        PeerMethods.merge(PeerMethods({"echo": echo}), PeerMethods({"echo": parse}))
 
 
 async def test_unknown_peer_rpc_method_raises_unimplemented() -> None:

@@ -37,7 +37,7 @@ class FakeBroker:
         if self._failures:
             raise self._failures.pop(0)
 
-    def noted(self, _name: str, _request: Any, caller: Caller, operation: Awaitable[Any]) -> Awaitable[Any]:
+    def audit_call(self, _name: str, _request: Any, caller: Caller, operation: Awaitable[Any]) -> Awaitable[Any]:
         self.audited.append(caller)
         return operation
 
@@ -79,7 +79,7 @@ async def test_protocol_handler_call_raises_no_leader_if_its_deadline_leaves_no_
 async def test_privileged_call_on_a_clients_behalf_allows_only_listed_rpcs_and_is_audited_as_that_client() -> None:
     broker = FakeBroker()
     client = client_of(broker)
-    elevated = client.elevated(privileged_calls.AMQP_DECLARE_QUEUE)
+    elevated = client.with_node_permissions(privileged_calls.AMQP_DECLARE_QUEUE)
     await elevated.call(rpc_methods.CREATE_TOPIC, admin_pb2.CreateTopicRequest())
     with pytest.raises(AssertionError, match="does not cover"):
         await elevated.call(rpc_methods.DELETE_TOPIC, admin_pb2.DeleteTopicRequest())

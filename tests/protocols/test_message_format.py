@@ -25,7 +25,7 @@ from raftmq.protocols.amqp.records.record_mapping import (
     PROPERTIES_BYTES_MAX,
     UNVERIFIED_USER,
     envelope_of,
-    written_record,
+    serialize_record,
 )
 from raftmq.protocols.amqp.wire import field_tables
 from raftmq.protocols.amqp.wire.message_envelope import Envelope, route_of, write_properties
@@ -57,12 +57,12 @@ def through_kafka(record: types_pb2.Record) -> types_pb2.Record:
 
 
 def envelope(headers: dict[str, Any] | None = None, **properties: bytes) -> Envelope:
-    table = {} if headers is None else {"headers": field_tables.table(headers)}
+    table = {} if headers is None else {"headers": field_tables.encode_bare_table(headers)}
     return Envelope(route_of("shop", "orders.new"), write_properties(table | properties))
 
 
 def published(sent: Envelope, body: bytes = b"body", **options: Any) -> types_pb2.Record:
-    (record,) = types_pb2.RecordSet.FromString(written_record(sent, body, **options)).records
+    (record,) = types_pb2.RecordSet.FromString(serialize_record(sent, body, **options)).records
     check_records([record])
     return record
 
@@ -130,8 +130,8 @@ def receive_amqp(record: types_pb2.Record) -> Received:
 
 
 def receive_sqs(record: types_pb2.Record) -> Received:
-    body, marks = record_mapping.body_in(record)
-    attributes = record_mapping.attributes_in(record, record_mapping.system_headers(record, NO_SEALS, 0), marks)
+    body, marks = record_mapping.to_sqs_body(record)
+    attributes = record_mapping.to_sqs_attributes(record, record_mapping.system_headers(record, NO_SEALS, 0), marks)
     for name, attribute in record_mapping.attributes_as_json(attributes).items():
         assert record_mapping.attributes_of({"MessageAttributes": {name: attribute}}) == {name: attributes[name]}
     group = record_mapping.group_id(record, is_fifo=True)
@@ -222,7 +222,9 @@ def test_records_with_copied_sqs_headers_get_their_own_message_ids(seals: Seals,
 def test_sqs_number_attribute_edited_to_text_by_another_protocol_gets_type_string() -> None:
     record = types_pb2.Record()
     record_mapping.add_attributes(record, {"size": ("Number", b"43")})
-    assert record_mapping.attributes_in(edited(record, {"size": b"large"}), {}, {}) == {"size": ("String", b"large")}
+    assert record_mapping.to_sqs_attributes(edited(record, {"size": b"large"}), {}, {}) == {
+        "size": ("String", b"large")
+    }
 
 
 # -- AMQP's types ------------------------------------------------------------------------------------------------------
@@ -233,9 +235,9 @@ SPECIAL = st.sampled_from([Decimal("4.90"), Decimal("1E-20"), field_tables.Times
 WRITTEN = st.recursive(
     (PLAIN | SPECIAL).map(field_tables.write) | st.sampled_from(NARROW),
     lambda inner: (
-        st.lists(inner, max_size=3).map(lambda items: b"A" + field_tables.long(b"".join(items)))
+        st.lists(inner, max_size=3).map(lambda items: b"A" + field_tables.encode_long_string(b"".join(items)))
         | st.dictionaries(st.text(max_size=2), inner, max_size=3).map(
-            lambda one: b"F" + field_tables.long(field_tables.joined(one))
+            lambda one: b"F" + field_tables.encode_long_string(field_tables.join_entries(one))
         )
     ),
     max_leaves=5,
@@ -247,7 +249,9 @@ TABLE_NAMES = st.sampled_from(["a", "b", "", "type", "amqp", "raftmq-routing-key
 @given(st.dictionaries(TABLE_NAMES, WRITTEN, max_size=5), st.sampled_from([{}, {"type": b"t"}]), st.booleans())
 @example({AMQP_SEAL: field_tables.write("own")}, {}, True)
 def test_amqp_properties_round_trip_byte_for_byte(entries: dict[str, bytes], properties: Any, is_legacy: bool) -> None:
-    sent = Envelope(route_of("shop", ""), write_properties({"headers": field_tables.joined(entries), **properties}))
+    sent = Envelope(
+        route_of("shop", ""), write_properties({"headers": field_tables.join_entries(entries), **properties})
+    )
     assert envelope_of(published(sent, is_legacy=is_legacy), "queue").whole == sent.whole
 
 
@@ -339,7 +343,7 @@ def test_sqs_sender_id_forged_by_an_amqp_publisher_is_ignored_even_after_a_dead_
     record = published(envelope({record_mapping.SENDER: "admin"}, user_id=b"writer"), seals=SEALS)
     record.headers.add(name=SQS_SEAL, value=dict(headers_of(record))[AMQP_SEAL])
     assert (system := record_mapping.system_headers(record, SEALS, 1_000)) == {}
-    assert b"admin" in record_mapping.attributes_in(record, system, {})[OTHER_HEADERS][1]
-    assert record_mapping.system_headers(record_mapping.moved(record, system, "id", SEALS), SEALS, 1_000) == {
+    assert b"admin" in record_mapping.to_sqs_attributes(record, system, {})[OTHER_HEADERS][1]
+    assert record_mapping.system_headers(record_mapping.copy_for_move(record, system, "id", SEALS), SEALS, 1_000) == {
         record_mapping.ID: b"id"
     }

@@ -203,7 +203,7 @@ def test_new_controller_leader_completes_an_interrupted_policy_rollout(monkeypat
             await client.policies.set("all", "", {"max-length": 5})
 
     def limited() -> int:
-        images = (core.controller.image for core in sim.assemblies)
+        images = (core.controller.image for core in sim.node_cores)
         return max(sum(bool(group.settings.depth) for group in image.queue_groups.values()) for image in images)
 
     with front_end_cluster() as cluster:
@@ -213,5 +213,5 @@ def test_new_controller_leader_completes_an_interrupted_policy_rollout(monkeypat
         sim.expect(10_000_000, lambda: limited() > 0, "the rollout does not begin")
         assert limited() < len(names) - 1
         cluster.process.post(setting.cancel)
-        sim.nodes[sim.assemblies[0].controller.controller()[0]].kill()
+        sim.nodes[sim.node_cores[0].controller.controller()[0]].kill()
         sim.expect(30_000_000, lambda: limited() == len(names), "the rollout does not complete")

@@ -62,7 +62,7 @@ def test_pipelined_kafka_and_amqp_writes_keep_their_order_when_throttled(
     cluster: FrontEndCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def scenario() -> None:
-        for core in cluster.sim.assemblies:
+        for core in cluster.sim.node_cores:
             monkeypatch.setattr(core.dispatcher.quotas, "_now", asyncio.get_running_loop().time)
         leader = await leader_of_new(cluster, "throttled")
         async with cluster.grpc() as client, cluster.amqp(1) as amqp:
@@ -85,7 +85,7 @@ def test_pipelined_kafka_produces_keep_their_order_while_awaiting_metadata(
     async def scenario() -> None:
         leader = await leader_of_new(cluster, "late")
         loop = asyncio.get_running_loop()
-        check = cluster.sim.assemblies[leader - 1].dispatcher.check
+        check = cluster.sim.node_cores[leader - 1].dispatcher.check
         known_at = loop.time() + 0.15
 
         def not_yet(name: str, *arguments: object) -> None:
@@ -93,7 +93,7 @@ def test_pipelined_kafka_produces_keep_their_order_while_awaiting_metadata(
                 raise NotReady("the metadata has not arrived")
             check(name, *arguments)
 
-        monkeypatch.setattr(cluster.sim.assemblies[leader - 1].dispatcher, "check", not_yet)
+        monkeypatch.setattr(cluster.sim.node_cores[leader - 1].dispatcher, "check", not_yet)
         assert await pipeline(cluster, leader, "late") == list(range(COUNT))
 
     cluster.run(scenario())
@@ -129,10 +129,10 @@ async def test_append_cancelled_while_waiting_for_its_partition_does_not_block_l
     order = AppendOrder()
 
     async def take() -> None:
-        async with order.turn("orders", 0):
+        async with order.take_place_in_line("orders", 0):
             pass
 
-    async with order.turn("orders", 0) as turn:
+    async with order.take_place_in_line("orders", 0) as turn:
         second = asyncio.create_task(take())
         third = asyncio.create_task(take())
         await asyncio.sleep(0)

@@ -225,14 +225,14 @@ async def test_an_imported_password_works_and_its_hash_does_not(algorithm: str) 
     assert await log_in("sé:c") == ANN
     if algorithm == "plain":
         return
-    assert feature_gates.needed_for(event) == feature_gates.RABBITMQ_USERS
+    assert feature_gates.required_version(event) == feature_gates.RABBITMQ_USERS
     digest = base64.b64decode(exported["password_hash"])[4:]
     assert not any(digest in field for field in (verifiers[0].salt, verifiers[0].stored_key, verifiers[0].server_key))
     for secret in (exported["password_hash"], digest.hex()):
         with pytest.raises(Unauthenticated):
             await log_in(secret)
     exchange = ClientExchange(next(iter(MECHANISMS)), "ann", digest.hex())
-    challenge, finish = authenticator.begin(next(iter(MECHANISMS)), exchange.first(), "host")
+    challenge, finish = authenticator.begin(next(iter(MECHANISMS)), exchange.first_message(), "host")
     with pytest.raises(Unauthenticated):
         await finish(exchange.proof(challenge))
 
@@ -255,5 +255,7 @@ def test_users_that_cannot_be_imported_are_reported_without_their_secrets() -> N
 def test_creating_a_vhost_or_an_acl_on_vhosts_or_bindings_requires_cluster_version_13() -> None:
     rules = (Rule("ann", Resource.TOPIC, "~*", 1), Rule("ann", Resource.BINDING, "a", 1))
     events = [VirtualHostCreated("live"), *(acls.RulesSet((rule,)) for rule in rules)]
-    assert [feature_gates.needed_for(event) for event in events] == [13, 13, 13]
-    assert feature_gates.needed_for(acls.RulesSet((Rule("ann", Resource.GROUP, "a~b", 1),))) == feature_gates.USERS
+    assert [feature_gates.required_version(event) for event in events] == [13, 13, 13]
+    assert (
+        feature_gates.required_version(acls.RulesSet((Rule("ann", Resource.GROUP, "a~b", 1),))) == feature_gates.USERS
+    )

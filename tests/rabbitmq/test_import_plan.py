@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftmq.cli.commands.rabbitmq.amqp_consumer import Address
+from raftmq.cli.commands.rabbitmq.amqp_consumer import AmqpUrl
 from raftmq.common.virtual_hosts import VirtualHost
 from raftmq.server.definitions.rabbitmq.access_plan import access_plan_of
 from raftmq.server.definitions.rabbitmq.export_schema import Definitions
@@ -200,13 +200,13 @@ def test_imported_header_binding_without_a_value_matches_any_value() -> None:
 
 
 def test_amqp_url_is_parsed_with_defaults_and_percent_escapes() -> None:
-    assert Address.parse("amqp://old") == Address.parse("amqp://guest:guest@old:5672/%2F")
-    assert Address.parse("amqp://old//").vhost == "/"
-    assert Address.parse("amqps://ann:a%2Fb@[::1]/shop") == Address("::1", 5671, "shop", "ann", "a/b", True)
+    assert AmqpUrl.parse("amqp://old") == AmqpUrl.parse("amqp://guest:guest@old:5672/%2F")
+    assert AmqpUrl.parse("amqp://old//").vhost == "/"
+    assert AmqpUrl.parse("amqps://ann:a%2Fb@[::1]/shop") == AmqpUrl("::1", 5671, "shop", "ann", "a/b", True)
 
 
 @pytest.mark.parametrize("url", ["old:5672", "http://old", "amqp://ann:hid/den@old", "amqp://a:12/den@old", "amqp://"])
 def test_error_for_an_invalid_amqp_url_does_not_show_the_password(url: str) -> None:
     with pytest.raises(ValueError, match=r"the URL must have the form .* in a password") as refused:
-        Address.parse(url)
+        AmqpUrl.parse(url)
     assert "den" not in str(refused.value)

@@ -33,7 +33,7 @@ def hosts_file(monkeypatch: pytest.MonkeyPatch) -> None:
     ],
 )
 def test_node_binds_all_interfaces_if_its_host_name_maps_to_127_0_1_1_and_bind_is_unset(keys: str, bind: str) -> None:
-    assert {address.host for address in with_bind_address(node(keys)).binds} == {bind}
+    assert {address.host for address in with_bind_address(node(keys)).bind_addresses} == {bind}
 
 
 def test_host_name_that_resolves_to_loopback_logs_a_warning() -> None:

@@ -16,7 +16,7 @@ from raftmq.node.background_tasks import BackgroundTasks, log_bug
 from raftmq.node.controller.control_loop import ControlLoop
 from raftmq.node.queues.queue_leader import QueueLeader
 from raftmq.node.queues.record_cache import Records
-from raftmq.node.transport.wire.http2_connection import Connection
+from raftmq.node.transport.wire.http2_connection import Http2Connection
 from raftmq.protocols.kafka.shared_timers import SharedTimers
 from raftmq.server.main import Node
 from tests.integration.clusters import alone
@@ -96,7 +96,7 @@ def test_failure_of_one_connection_does_not_stop_the_node(run, tmp_path, monkeyp
         SharedTimers().add(loop.time(), break_invariant)
         assert await reported.get() is BUG
 
-        monkeypatch.setattr(Connection, "_await_turn", break_invariant)
+        monkeypatch.setattr(Http2Connection, "_await_turn", break_invariant)
         with socket.create_connection(("127.0.0.1", node._config.entry.peer_port)):
             assert await reported.get() is BUG
         monkeypatch.undo()

@@ -91,7 +91,7 @@ class TieredCluster:
     @property
     def replicas(self) -> list[Replica]:
         group = self.group
-        return [replica for core in self.cluster.assemblies if (replica := core.replicas.group(group)) is not None]
+        return [replica for core in self.cluster.node_cores if (replica := core.replicas.group(group)) is not None]
 
     @property
     def leader(self) -> Replica:

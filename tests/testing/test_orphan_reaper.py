@@ -7,9 +7,9 @@ import sys
 
 RUN = """
 import os, signal, subprocess
-from raftmq.testing.orphan_reaper import orphans_reaped
+from raftmq.testing.orphan_reaper import reap_orphans_on_death
 subprocess.Popen(["cat"], stderr=subprocess.DEVNULL)
-with orphans_reaped():
+with reap_orphans_on_death():
     subprocess.Popen(["sleep", "600"], start_new_session=True).send_signal(signal.SIGSTOP)
     os.kill(os.getpid(), signal.SIGKILL)
 """

@@ -67,5 +67,5 @@ def test_slope_is_the_linear_fit_or_zero_for_degenerate_input() -> None:
 
 
 def test_total_counter_increase_between_two_samples_ignores_keys_missing_from_either() -> None:
-    assert statistics.risen({0: 3, 1: 1, 2: 7}, {0: 5, 1: 1, 9: 4}) == 2
-    assert statistics.risen({}, {1: 1}) == 0
+    assert statistics.total_increase({0: 3, 1: 1, 2: 7}, {0: 5, 1: 1, 9: 4}) == 2
+    assert statistics.total_increase({}, {1: 1}) == 0

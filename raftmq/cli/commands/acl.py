@@ -80,7 +80,7 @@ class Resources(Names):
         ),
     ] = False
 
-    def named(self) -> list[tuple[str, str]]:
+    def selected_resources(self) -> list[tuple[str, str]]:
         """Return (resource type, name) for every resource given. Raises typer.BadParameter if there is none."""
         names = {"topic": self.topic, "group": self.group, "exchange": self.exchange, "binding": self.binding}
         resources = [(resource, name) for resource, given in names.items() for name in given or ()]
@@ -105,8 +105,8 @@ async def allow(
     raftmq acl allow billing read,write --topic 'invoices.*'
     raftmq acl allow billing read --group billing
     """
-    words = _operations(operations)
-    await _add(target, [AccessRule(user, *of, allow=words) for of in resources.named()], as_json=as_json)
+    words = _parse_operations(operations)
+    await _add(target, [AccessRule(user, *of, allow=words) for of in resources.selected_resources()], as_json=as_json)
 
 
 @app.command()
@@ -120,8 +120,8 @@ async def deny(
 ) -> None:
     """Deny operations to a user, even if other ACLs allow them. Nothing can be denied to the administrators in
     cluster.yml."""
-    words = _operations(operations)
-    rules = [AccessRule(user, *of, deny=words) for of in resources.named()]
+    words = _parse_operations(operations)
+    rules = [AccessRule(user, *of, deny=words) for of in resources.selected_resources()]
     async with target.client() as client:
         if user in (await client.admin.list_rules(user)).administrators:
             raise typer.BadParameter(
@@ -180,13 +180,13 @@ async def revoke(
     raftmq acl revoke billing write --topic 'invoices.*'
     raftmq acl revoke billing --all
     """
-    words = _operations(operations)
+    words = _parse_operations(operations)
     if every and (resources != Resources() or operations != EVERYTHING):
         raise typer.BadParameter(
             "cannot be combined with operations or resources: it removes all ACLs of the user", param_hint="--all"
         )
     allowed, forbidden = ((), words) if denied else (words, ())
-    rules = [] if every else [AccessRule(user, *of, allowed, forbidden) for of in resources.named()]
+    rules = [] if every else [AccessRule(user, *of, allowed, forbidden) for of in resources.selected_resources()]
     async with target.client() as client:
         if every:
             rules = [rule for rule in (await client.admin.list_rules(user)).rules if rule.user == user]
@@ -202,7 +202,7 @@ async def list_rules(
     as_json: JsonOption = False,
 ) -> None:
     """List ACLs, starting with those that apply to all users ('*')."""
-    async with target.look_up() as client:
+    async with target.lookup_client() as client:
         access_rules = await client.admin.list_rules(user)
     if as_json:
         output.show_json(asdict(access_rules))
@@ -226,9 +226,9 @@ async def check(
     as_json: JsonOption = False,
 ) -> None:
     """Check whether a user is allowed to perform operations. Exits with code 1 if any of them is denied."""
-    named = resources.named()
-    words = _operations(operation)
-    async with target.look_up() as client:
+    named = resources.selected_resources()
+    words = _parse_operations(operation)
+    async with target.lookup_client() as client:
         access_rules = await client.admin.list_rules(user)
     answers = [
         {"operation": word, "resource": of[0], "name": of[1], "allowed": access_rules.allows(user, word, *of)}
@@ -245,7 +245,7 @@ async def check(
         raise typer.Exit(ExitCode.FAILED)
 
 
-def _operations(text: str) -> tuple[str, ...]:
+def _parse_operations(text: str) -> tuple[str, ...]:
     words = tuple(word.strip() for word in text.split(","))
     if words == (EVERYTHING,):
         return OPERATIONS
@@ -263,9 +263,13 @@ async def _add(target: Target, rules: Sequence[AccessRule], *, as_json: bool) ->
 
 def _explain(access_rules: AccessRules) -> None:
     if not access_rules.are_enforced:
-        output.notice("every client that can connect has full access, because cluster.yml has no 'permissions' section")
+        output.print_notice(
+            "every client that can connect has full access, because cluster.yml has no 'permissions' section"
+        )
     elif access_rules.administrators:
-        output.notice(f"administrators in cluster.yml, with full access: {', '.join(access_rules.administrators)}")
+        output.print_notice(
+            f"administrators in cluster.yml, with full access: {', '.join(access_rules.administrators)}"
+        )
 
 
 def _show(rules: Sequence[AccessRule], *, as_json: bool, nothing: str = "no rules") -> None:

@@ -20,17 +20,17 @@ async def apply(
 ) -> None:
     """Apply exactly the change that --dry-run previewed as a plan. Nothing is changed if the plan is out of date."""
     async with target.client() as client:
-        output.say(await client.plans.apply(plan))
+        output.print_text(await client.plans.apply(plan))
 
 
-async def offer(client: Client, **change: Any) -> None:
+async def save_plan(client: Client, **change: Any) -> None:
     """Save a change that was previewed with --dry-run as a plan, and print the command that applies it."""
     try:
         plan = await client.plans.make(**change)
     except Unimplemented:
         return  # the nodes run an earlier release
     except RaftmqError as error:
-        output.notice(f"no plan was made: {error.message}")
+        output.print_notice(f"no plan was made: {error.message}")
         return
     show_plan(plan)
 
@@ -38,7 +38,7 @@ async def offer(client: Client, **change: Any) -> None:
 def show_plan(plan: Plan) -> None:
     """Print a previewed change (a plan), and the command that applies it."""
     for line in (f"plan {plan.id}: {plan.summary}", *(f"  {detail}" for detail in plan.details)):
-        output.notice(output.printable(line))
-    output.notice(
+        output.print_notice(output.printable(line))
+    output.print_notice(
         f"'raftmq apply {plan.id}' runs exactly this plan; it expires in {plan.expires_in_ms // 60_000} minutes"
     )

@@ -13,7 +13,7 @@ from rich.text import Text
 
 from raftmq.cli import output
 from raftmq.cli.backup_location import LocalBackup, command_errors, is_bucket
-from raftmq.cli.backup_report import lost_lines, missing_lines, transaction_lines, transactions_document, when
+from raftmq.cli.backup_report import format_time, lost_lines, missing_lines, transaction_lines, transactions_to_json
 from raftmq.cli.command_runner import JsonOption, Target, client_command
 from raftmq.cli.commands import backup_bucket
 from raftmq.cli.commands.backup_bucket import BucketOptions
@@ -76,16 +76,16 @@ async def _to_directory(target: Target, directory: Path, data: Path | None, *, a
         # Import lazily, so that other commands start without loading the storage engine.
         from raftmq.node.backup.backup_reader import open_backup
         from raftmq.node.backup.job import BackupJob
-        from raftmq.node.backup.offline_reader import opened
+        from raftmq.node.backup.offline_reader import open_data_directory
         from raftmq.node.backup.transaction_outcomes import Outcomes, resolve
 
         began = time.monotonic()
 
         def progress(progress: BackupProgress) -> None:
-            status.update(_progress(progress, time.monotonic() - began))
+            status.update(_format_progress(progress, time.monotonic() - began))
 
         if data is not None:
-            with opened(data) as disk:
+            with open_data_directory(data) as disk:
                 taking = BackupJob(disk, directory, _now_ms, progress)
                 manifest = await taking.run(str(data), disk.cluster_id)
             outcomes = resolve(open_backup(directory))
@@ -96,11 +96,11 @@ async def _to_directory(target: Target, directory: Path, data: Path | None, *, a
                 manifest = await taking.run(described.name, described.cluster_id)
             outcomes = Outcomes()
     if as_json:
-        output.show_json({"directory": str(directory)} | document(manifest) | transactions_document(outcomes))
+        output.show_json({"directory": str(directory)} | backup_to_json(manifest) | transactions_to_json(outcomes))
     else:
-        output.console.print(_summary(manifest, directory, data), markup=False, soft_wrap=True)
+        output.console.print(_format_summary(manifest, directory, data), markup=False, soft_wrap=True)
     for line in (*transaction_lines(outcomes), *missing_lines(manifest.missing), *lost_lines(manifest.lost)):
-        output.notice(line)
+        output.print_notice(line)
     _expect_complete(manifest)
     if outcomes.partial:
         raise CommandError(
@@ -132,14 +132,14 @@ def verify(local: LocalBackup, *, as_json: bool) -> None:
         outcomes = Outcomes() if checked.is_damaged else resolve(open_backup(local.directory))
     is_sound = checked.is_sound and not outcomes.partial
     if as_json:
-        partitions = [_partition(partition) for partition in checked.partitions]
+        partitions = [_partition_to_json(partition) for partition in checked.partitions]
         if is_sound:
             state = "sound"
         elif checked.is_damaged:
             state = "damaged"
         else:
             state = "incomplete"
-        described = local.document() | document(checked.manifest) | transactions_document(outcomes)
+        described = local.to_json() | backup_to_json(checked.manifest) | transactions_to_json(outcomes)
         output.show_json({"verdict": state, **described, "partitions": partitions})
     else:
         _show(checked, outcomes, local)
@@ -153,14 +153,14 @@ def _show(verdict: BackupCheck, outcomes: Outcomes, local: LocalBackup) -> None:
             result.held.partition.group,
             escape(result.held.topic.name),
             result.held.partition.partition,
-            output.span(result.first_offset, result.next_offset),
+            output.format_range(result.first_offset, result.next_offset),
             f"{result.held.file.bytes:,}",
             "[red]damaged[/]" if result.problem else "[green]whole[/]",
         )
         for result in verdict.partitions
     ]
     manifest = verdict.manifest
-    title = f"backup of cluster {manifest.cluster_name}, {when(manifest.began_ms)}"
+    title = f"backup of cluster {manifest.cluster_name}, {format_time(manifest.began_ms)}"
     output.show(output.table(title, COLUMNS, rows, markup=True))
     for result in verdict.partitions:
         if result.problem:
@@ -180,7 +180,7 @@ def _show(verdict: BackupCheck, outcomes: Outcomes, local: LocalBackup) -> None:
         output.show(Text(f"incomplete: {lacks} could not be read; the rest is intact", style="bold red"))
 
 
-def document(manifest: Manifest) -> dict[str, object]:
+def backup_to_json(manifest: Manifest) -> dict[str, object]:
     """Describe a backup for ``--json``."""
     return {
         "backup_id": manifest.backup_id,
@@ -198,16 +198,16 @@ def document(manifest: Manifest) -> dict[str, object]:
     }
 
 
-def _summary(manifest: Manifest, directory: Path, data: Path | None) -> str:
+def _format_summary(manifest: Manifest, directory: Path, data: Path | None) -> str:
     partitions = output.plural(len(manifest.files) - 1, "partition")
     topics = output.plural(len({file.topic for file in manifest.files[1:]}), "topic")
-    content = f"everything acknowledged before {when(manifest.began_ms)}"
+    content = f"everything acknowledged before {format_time(manifest.began_ms)}"
     if data is not None:
         content = f"the contents of {data}; other nodes may have had newer data"
     return f"backed up {partitions} of {topics} ({output.size(manifest.size)}) to {directory}: {content}"
 
 
-def _progress(progress: BackupProgress, seconds: float) -> str:
+def _format_progress(progress: BackupProgress, seconds: float) -> str:
     if progress.states < progress.partitions:
         waiting = f"; {escape(progress.waiting_for)} cannot be read now" if progress.waiting_for else ""
         return f"snapshots of {progress.states:,} of {progress.partitions:,} partitions{waiting}"
@@ -215,7 +215,7 @@ def _progress(progress: BackupProgress, seconds: float) -> str:
     return f"{progress.done:,} of {progress.partitions:,} partitions, {output.size(progress.bytes)} ({rate}/s)"
 
 
-def _partition(checked: PartitionCheck) -> dict[str, object]:
+def _partition_to_json(checked: PartitionCheck) -> dict[str, object]:
     return {
         "group": checked.held.partition.group,
         "topic": checked.held.topic.name,

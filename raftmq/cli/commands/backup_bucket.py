@@ -20,7 +20,7 @@ from raftmq.cli.exit_codes import CommandError, ExitCode
 from raftmq.config import Address
 
 if TYPE_CHECKING:
-    from raftmq.node.backup.bucket.continuous import Taken
+    from raftmq.node.backup.bucket.continuous import NewRestorePoint
     from raftmq.node.backup.bucket.layout import Point
 
 _SECOND_MS = 1_000
@@ -75,10 +75,10 @@ class BucketOptions:
             raise typer.BadParameter(str(error), param_hint="--metrics") from None
 
 
-async def back_up(target: Target, location: str, options: BucketOptions, *, as_json: bool) -> Taken:
+async def back_up(target: Target, location: str, options: BucketOptions, *, as_json: bool) -> NewRestorePoint:
     """Take one restore point and return it or, with --every, take them until cancelled."""
     from raftmq.node.backup.bucket.continuous import DAY_MS, ContinuousBackup
-    from raftmq.node.backup.bucket.metrics import BackupMetrics, serving
+    from raftmq.node.backup.bucket.metrics import BackupMetrics, serve_metrics
     from raftmq.node.backup.file_format import is_backup
     from raftmq.node.object_store.opening import probe
     from raftmq.node.object_store.retrying import RetryingStore
@@ -92,12 +92,12 @@ async def back_up(target: Target, location: str, options: BucketOptions, *, as_j
         await probe(store, write=True, must_delete=options.keep_ms is not None)
         minutes, rest_ms = divmod(options.keep_ms or 0, 60_000)
         if 0 < minutes * 60_000 < _HOUR_MS and not rest_ms and options.full_every_ms is None:
-            output.notice(f"--keep means {minutes} minutes here: for months, use days, as in 180d")
+            output.print_notice(f"--keep means {minutes} minutes here: for months, use days, as in 180d")
         async with target.client() as client:
             described = await client.cluster.describe()
             backup = ContinuousBackup(
                 client.backups,
-                RetryingStore(store, output.notice),
+                RetryingStore(store, output.print_notice),
                 described.name,
                 described.cluster_id,
                 lambda: time.time_ns() // 1_000_000,
@@ -105,12 +105,12 @@ async def back_up(target: Target, location: str, options: BucketOptions, *, as_j
                 keep_ms=options.keep_ms or 0,
                 full_every_ms=options.full_every_ms or DAY_MS,
                 on_point=lambda taken: _report(taken, store.url, as_json=as_json),
-                on_problem=output.notice,
-                on_expired=lambda chain: output.notice(f"deleted the expired chain {store.url}/{chain}"),
+                on_problem=output.print_notice,
+                on_expired=lambda chain: output.print_notice(f"deleted the expired chain {store.url}/{chain}"),
                 needs_new_chain=options.full,
             )
             if options.every_ms is None:
-                taken = await backup.take()
+                taken = await backup.take_restore_point()
                 await backup.expire()
                 if backup.has_found_damage:
                     raise CommandError(
@@ -120,21 +120,29 @@ async def back_up(target: Target, location: str, options: BucketOptions, *, as_j
                 return taken
             if address is not None:
                 try:
-                    stack.enter_context(serving(BackupMetrics(backup, options.every_ms), address.host, address.port))
+                    stack.enter_context(
+                        serve_metrics(BackupMetrics(backup, options.every_ms), address.host, address.port)
+                    )
                 except OSError as error:
                     message = f"the metrics cannot be served at {address}: {error.strerror}"
                     raise CommandError(message, code=ExitCode.USAGE) from error
             return await backup.run(options.every_ms)
 
 
-def _report(taken: Taken, url: str, *, as_json: bool) -> None:
+def _report(taken: NewRestorePoint, url: str, *, as_json: bool) -> None:
     manifest = taken.manifest
     point = taken.point
     if as_json:
         sizes = {"partition_count": len(manifest.files) - 1, "stored_bytes": taken.stored_bytes}
         missing = [asdict(absence) for absence in manifest.missing]
         line = json.dumps(
-            {"url": url, **_document(point), **sizes, "missing": missing, "lost": list(map(asdict, manifest.lost))}
+            {
+                "url": url,
+                **_restore_point_to_json(point),
+                **sizes,
+                "missing": missing,
+                "lost": list(map(asdict, manifest.lost)),
+            }
         )
     else:
         line = (
@@ -144,19 +152,19 @@ def _report(taken: Taken, url: str, *, as_json: bool) -> None:
         )
     print(line, flush=True)
     for line in (*missing_lines(manifest.missing), *lost_lines(manifest.lost)):
-        output.notice(line)
+        output.print_notice(line)
 
 
 async def show_points(location: str, at_ms: int | None, *, as_json: bool) -> None:
     """List the restore points that had ended by `at_ms`, oldest first."""
-    from raftmq.node.backup.bucket.layout import shown_time
+    from raftmq.node.backup.bucket.layout import format_end_time
     from raftmq.node.backup.bucket.objects import list_points
 
     with command_errors():
         listed = await list_points(open_bucket(location))
     points = [point for point in listed if at_ms is None or point.ended_ms <= at_ms]
     if as_json:
-        output.show_json([_document(point) for point in points])
+        output.show_json([_restore_point_to_json(point) for point in points])
     if not listed:
         hint = "check the bucket and the prefix"
         raise CommandError(f"there are no restore points in {location}", hint=hint, code=ExitCode.USAGE)
@@ -164,14 +172,14 @@ async def show_points(location: str, at_ms: int | None, *, as_json: bool) -> Non
         return
     # A table of ten thousand rows would take seconds to lay out.
     lines = [
-        f"{point.id}  {shown_time(point.ended_ms)}  cluster {point.history}  "
+        f"{point.id}  {format_end_time(point.ended_ms)}  cluster {point.history}  "
         f"{'full' if point.is_full else 'incremental'}{'' if point.is_complete else ', incomplete'}"
         for point in points
     ]
     print("\n".join(lines) or f"there are no restore points that old in {location}")
 
 
-def _document(point: Point) -> dict[str, object]:
+def _restore_point_to_json(point: Point) -> dict[str, object]:
     return {
         "point": point.id,
         "cluster_id": point.cluster_id,

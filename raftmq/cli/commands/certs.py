@@ -11,7 +11,7 @@ from typing import Annotated
 import typer
 
 from raftmq.cli import output
-from raftmq.cli.command_runner import DEFAULT_CONFIG, ConfigOption, JsonOption, edge
+from raftmq.cli.command_runner import DEFAULT_CONFIG, ConfigOption, JsonOption, exit_on_error
 from raftmq.cli.duration_options import duration_option
 from raftmq.cli.exit_codes import CommandError, ExitCode
 from raftmq.common.tls.certificate_authority import AUTHORITY_DAYS, CERTIFICATE_DAYS, Authority
@@ -27,7 +27,7 @@ DaysOption = Annotated[
 
 
 @contextmanager
-def signing() -> Iterator[None]:
+def explain_signing_errors() -> Iterator[None]:
     """Convert a CertificateError from signing to a usage error that says to run the command on the host with the CA
     key. A file that must not be overwritten is a usage error too.
     """
@@ -37,67 +37,67 @@ def signing() -> Iterator[None]:
         hint = "'raftmq certs create' creates a certificate authority; run this command where its key is"
         raise CommandError(str(error), hint=hint, code=ExitCode.USAGE) from None
     except FileExistsError as error:
-        raise CommandError(f"{_shown(Path(error.filename))}: {error.strerror}", code=ExitCode.USAGE) from None
+        raise CommandError(f"{_display_path(Path(error.filename))}: {error.strerror}", code=ExitCode.USAGE) from None
 
 
 def _report(written: Iterable[Path]) -> None:
     for file in written:
-        output.notice(f"wrote {_shown(file)}")
+        output.print_notice(f"wrote {_display_path(file)}")
 
 
 def _report_moved(folder: CertificateDirectory) -> None:
-    for file in folder.indexed():
+    for file in folder.external_client_files():
         if not file.exists():
-            output.notice(
+            output.print_notice(
                 f"skipped {file}, which no longer exists: issue it again with 'raftmq certs client', or remove it "
-                f"from {_shown(folder.index)}"
+                f"from {_display_path(folder.index)}"
             )
 
 
 @app.command()
-@edge()
+@exit_on_error()
 def create(days: DaysOption = CERTIFICATE_DAYS, config: ConfigOption = DEFAULT_CONFIG) -> None:
     """Create a certificate authority (CA), certificates for the nodes and the administrator, and the secret from which
     SQS access keys are derived.
 
     Existing files are kept. The nodes use the certificates once the configuration file has a 'tls:' section.
     """
-    folder = CertificateDirectory.of(config)
-    with signing():
+    folder = CertificateDirectory.from_config_file(config)
+    with explain_signing_errors():
         written = make(folder, days)
     _report(written)
     if not written:
-        output.notice("all certificates exist already; 'raftmq certs renew' issues new ones")
+        output.print_notice("all certificates exist already; 'raftmq certs renew' issues new ones")
     if folder.config.tls is None:
-        output.notice(
+        output.print_notice(
             f"Next: write this into {config}, and restart the nodes one at a time. They also accept plain text until "
             f"all clients have certificates and ACLs. Then 'raftmq cluster status' shows the remaining steps to secure "
             f"the cluster"
             "\n\ntls:\n  allow_plain_text: true"
         )
     if len({node.host for node in folder.config.nodes}) > 1:
-        output.notice(
+        output.print_notice(
             f"Copy {folder.tls.ca.name}, {folder.tls.seed_file.name} and each node's certificate and key to that "
             f"node's host. Keep {folder.key.name} here: anyone who has it can issue certificates"
         )
 
 
 @app.command()
-@edge()
+@exit_on_error()
 def renew(days: DaysOption = CERTIFICATE_DAYS, config: ConfigOption = DEFAULT_CONFIG) -> None:
     """Issue new certificates for all nodes and clients that have one from this CA, signed by the newest CA.
 
     To leave out a client, delete its file first. Running nodes load the new files within seconds after you copy them to
     their hosts.
     """
-    folder = CertificateDirectory.of(config)
-    with signing():
+    folder = CertificateDirectory.from_config_file(config)
+    with explain_signing_errors():
         _report(folder.renew(folder.authority(), days))
     _report_moved(folder)
 
 
 @app.command()
-@edge()
+@exit_on_error()
 def client(
     name: Annotated[
         str,
@@ -121,15 +121,15 @@ def client(
         raise typer.BadParameter(
             f"'{name}' is not a valid name: use letters, digits, '.', '_', '@' and '-'", param_hint="NAME"
         )
-    folder = CertificateDirectory.of(config)
+    folder = CertificateDirectory.from_config_file(config)
     if out is None and re.fullmatch(r"node-\d+", name):
         raise typer.BadParameter(f"{name}.pem is reserved for a node: name another file with --out", param_hint="NAME")
-    with signing():
+    with explain_signing_errors():
         _report([folder.issue_client(folder.authority(), name, days, out)])
 
 
 @app.command()
-@edge()
+@exit_on_error()
 def authority(
     drop_old: Annotated[
         bool, typer.Option("--drop-old", help="Stop trusting all certificate authorities except the newest.")
@@ -145,36 +145,40 @@ def authority(
     raftmq certs renew                   # reissue the certificates of all nodes and clients
     raftmq certs authority --drop-old    # stop trusting the old CA
     """
-    folder = CertificateDirectory.of(config)
-    with signing():
+    folder = CertificateDirectory.from_config_file(config)
+    with explain_signing_errors():
         newest = folder.authority()
-        issued = folder.issued(newest)
+        issued = folder.issued_certificates(newest)
     if drop_old:
-        if outdated := [_shown(file) for file, _ in issued if not is_signed_by(read(file), newest.certificate)]:
+        if outdated := [_display_path(file) for file, _ in issued if not is_signed_by(read(file), newest.certificate)]:
             raise CommandError(
                 f"these certificates are from an old CA, and would be rejected: {', '.join(outdated)}",
                 hint="run 'raftmq certs renew' first; to lock a client out, delete its file",
                 code=ExitCode.USAGE,
             )
-        _report(folder.trust(newest.certificate, issued))
-        output.notice(
+        _report(folder.replace_trusted_cas(newest.certificate, issued))
+        output.print_notice(
             "Next, copy these files to the nodes and clients. They then reject certificates from any other CA"
         )
     else:
         made = Authority.create(newest.name, AUTHORITY_DAYS)
-        written = folder.trust(b"".join([made.certificate, *certificates_in(read(folder.tls.ca))]), issued)
+        written = folder.replace_trusted_cas(
+            b"".join([made.certificate, *certificates_in(read(folder.tls.ca))]), issued
+        )
         write(folder.key, made.key, secret=True)
         _report(written)
-        output.notice(f"Next, copy these files to the nodes and clients. Keep the new {_shown(folder.key)} here")
+        output.print_notice(
+            f"Next, copy these files to the nodes and clients. Keep the new {_display_path(folder.key)} here"
+        )
     _report_moved(folder)
 
 
 @app.command("list")
-@edge()
+@exit_on_error()
 def list_certificates(as_json: JsonOption = False, config: ConfigOption = DEFAULT_CONFIG) -> None:
     """List the certificates in the CA's directory with their expiry dates. Exits with code 1 if any is invalid."""
-    folder = CertificateDirectory.of(config)
-    certificates = list(_found(folder.tls.ca.parent))
+    folder = CertificateDirectory.from_config_file(config)
+    certificates = list(_find_certificates(folder.tls.ca.parent))
     rows = [
         (
             file.name,
@@ -185,19 +189,21 @@ def list_certificates(as_json: JsonOption = False, config: ConfigOption = DEFAUL
         for file, certificate in certificates
     ]
     table = output.table("", ("FILE", "FOR", "UNTIL", "STATE"), rows)
-    output.show_result([_document(file, certificate) for file, certificate in certificates], table, as_json=as_json)
+    output.show_result(
+        [_certificate_to_json(file, certificate) for file, certificate in certificates], table, as_json=as_json
+    )
     if any(certificate.problem() for _, certificate in certificates):
         raise typer.Exit(ExitCode.FAILED)
 
 
-def _found(directory: Path) -> Iterator[tuple[Path, Certificate]]:
+def _find_certificates(directory: Path) -> Iterator[tuple[Path, Certificate]]:
     """Yield the first certificate of each file, skipping the CA certificates that follow it."""
     for file in sorted(directory.glob("*.pem")):
         with suppress(CertificateError):
             yield file, parse(read(file), file)
 
 
-def _document(file: Path, certificate: Certificate) -> dict[str, object]:
+def _certificate_to_json(file: Path, certificate: Certificate) -> dict[str, object]:
     return {
         "file": str(file),
         "for": certificate.subject,
@@ -209,7 +215,7 @@ def _document(file: Path, certificate: Certificate) -> dict[str, object]:
     }
 
 
-def _shown(file: Path) -> str:
+def _display_path(file: Path) -> str:
     with suppress(ValueError):
         return str(file.relative_to(Path.cwd()))
     return str(file)

@@ -24,7 +24,7 @@ from rich.table import Column, Table
 from rich.text import Text
 
 from raftmq.cli import output
-from raftmq.cli.command_runner import JsonOption, edge, run
+from raftmq.cli.command_runner import JsonOption, exit_on_error, run
 from raftmq.cli.duration_options import duration_option
 from raftmq.cli.exit_codes import CommandError, ExitCode
 from raftmq.cli.local_cluster import LocalCluster
@@ -93,7 +93,7 @@ def _usage_errors() -> Iterator[None]:
 
 
 @app.command("new")
-@edge()
+@exit_on_error()
 def new_experiment(
     name: Annotated[
         str,
@@ -126,14 +126,14 @@ def new_experiment(
 
 
 @app.command("schema")
-@edge()
+@exit_on_error()
 def print_schema() -> None:
     """Print the JSON schema of experiment files."""
     output.show_json(json.loads(template.json_schema()))
 
 
 @app.command("list")
-@edge()
+@exit_on_error()
 @_usage_errors()
 def list_experiments(as_json: JsonOption = False) -> None:
     """List the experiments by kind, with their duration and what a PASS demonstrates."""
@@ -222,10 +222,10 @@ def run_experiment(
         if plan.drops_packets:
             settings = replace(settings, why_no_packets=packet_filter.prepare())
         try:
-            with view.shown():
+            with view.show_live():
                 result, events = await engine.run(plan, settings, view)
         except asyncio.CancelledError:
-            output.notice(
+            output.print_notice(
                 f"interrupted; all faults are healed and all nodes are stopped; the run's files are in {folder}"
             )
             raise
@@ -248,13 +248,13 @@ def run_failover(
 
     async def command() -> None:
         if missing := proxies.why_missing():
-            output.complain(f"UNAVAILABLE: {missing}")
+            output.print_error(f"UNAVAILABLE: {missing}")
             raise typer.Exit(ChaosExit.UNAVAILABLE)
         folder = directory or RUNS / f"failover-{datetime.now():%Y%m%d-%H%M%S}"
         if folder.exists():
             raise CommandError(f"{folder} already exists", hint="choose another directory", code=ExitCode.USAGE)
         try:
-            history = await mirror_failover.run(folder, sys.executable, LocalCluster, output.notice)
+            history = await mirror_failover.run(folder, sys.executable, LocalCluster, output.print_notice)
         except TimeoutError:
             raise CommandError(
                 "FAIL: the mirror failover experiment timed out before it finished",
@@ -268,7 +268,7 @@ def run_failover(
             result = ChaosExit.PASS
         else:
             result = ChaosExit.INVALID
-        output.say("\n".join([f"{result.name}: {history.summary()}", *violations]))
+        output.print_text("\n".join([f"{result.name}: {history.summary()}", *violations]))
         raise typer.Exit(result)
 
     run(command)
@@ -286,7 +286,9 @@ def run_restore(
     async def command() -> None:
         weed, folder = _prepare_bucket_run("restore", directory)
         try:
-            history = await bucket_restore.run(folder.absolute(), sys.executable, weed, LocalCluster, output.notice)
+            history = await bucket_restore.run(
+                folder.absolute(), sys.executable, weed, LocalCluster, output.print_notice
+            )
         except (TimeoutError, bucket_restore.CommandFailed) as error:
             raise CommandError(
                 f"FAIL: {str(error) or 'the restore experiment timed out before it finished'}",
@@ -300,7 +302,7 @@ def run_restore(
             result = ChaosExit.PASS
         else:
             result = ChaosExit.INVALID
-        output.say("\n".join([f"{result.name}: {history.summary()}", *violations]))
+        output.print_text("\n".join([f"{result.name}: {history.summary()}", *violations]))
         raise typer.Exit(result)
 
     run(command)
@@ -318,7 +320,7 @@ def run_tiering(
     async def command() -> None:
         weed, folder = _prepare_bucket_run("tiering", directory)
         try:
-            history = await hanging_store.run(folder.absolute(), weed, LocalCluster, output.notice)
+            history = await hanging_store.run(folder.absolute(), weed, LocalCluster, output.print_notice)
         except TimeoutError:
             raise CommandError(
                 "FAIL: the tiering experiment timed out before it finished", hint=f"its logs are in {folder}"
@@ -331,7 +333,7 @@ def run_tiering(
             result = ChaosExit.PASS
         else:
             result = ChaosExit.INVALID
-        output.say("\n".join([f"{result.name}: {history.summary()}", *violations]))
+        output.print_text("\n".join([f"{result.name}: {history.summary()}", *violations]))
         raise typer.Exit(result)
 
     run(command)
@@ -340,7 +342,7 @@ def run_tiering(
 def _prepare_bucket_run(name: str, directory: Path | None) -> tuple[str, Path]:
     """Return SeaweedFS's program and the folder for an experiment that needs a bucket."""
     if (weed := seaweedfs.find_weed()) is None or find_spec("obstore") is None:
-        output.complain(f"UNAVAILABLE: {'the s3 extra is not installed' if weed else seaweedfs.NOT_INSTALLED}")
+        output.print_error(f"UNAVAILABLE: {'the s3 extra is not installed' if weed else seaweedfs.NOT_INSTALLED}")
         raise typer.Exit(ChaosExit.UNAVAILABLE)
     folder = directory or RUNS / f"{name}-{datetime.now():%Y%m%d-%H%M%S}"
     if folder.exists():
@@ -349,7 +351,7 @@ def _prepare_bucket_run(name: str, directory: Path | None) -> tuple[str, Path]:
 
 
 @app.command("check", epilog=EXITS_HELP)
-@edge()
+@exit_on_error()
 def check_folder(
     folder: Annotated[
         Path, typer.Argument(metavar="FOLDER", help="The output directory of an earlier 'raftmq chaos run'.")
@@ -376,25 +378,27 @@ def _plan(
     """Load an experiment by name or file, and apply the user's overrides."""
     plan = experiment.load(experiment.find(name))
     if config is not None:
-        plan = experiment.changed(plan, {"cluster": plan.cluster.like(load_config(config)).model_dump()})
+        plan = experiment.with_changes(
+            plan, {"cluster": plan.cluster.from_cluster_file(load_config(config)).model_dump()}
+        )
     if tls:
-        plan = experiment.changed(plan, {"cluster": plan.cluster.model_dump() | {"tls": True}})
+        plan = experiment.with_changes(plan, {"cluster": plan.cluster.model_dump() | {"tls": True}})
     if fill is not None:
         storage = plan.storage.model_dump() if plan.storage else {}
-        plan = experiment.changed(plan, {"storage": storage | {"fill_bytes": fill}})
+        plan = experiment.with_changes(plan, {"storage": storage | {"fill_bytes": fill}})
     if rate is not None:
         workloads = plan.model_dump(mode="json")["workloads"]
         first = next((workload for workload in workloads if workload["workload"] == "produce"), None)
         if first is None:
             raise CommandError(f"--rate needs a 'produce' workload, and {plan.name} has none", code=ExitCode.USAGE)
         first["rate"] = int(rate) if rate.isdecimal() else rate
-        plan = experiment.changed(plan, {"workloads": workloads})
+        plan = experiment.with_changes(plan, {"workloads": workloads})
     if duration is not None:
         faults = plan.model_dump(mode="json")["faults"]
         for fault in faults:
             if fault["repeat"] is not None:  # a repeating fault continues until the end
                 fault["repeat"]["end"] = duration
-        plan = experiment.changed(plan, {"duration": duration, "faults": faults})
+        plan = experiment.with_changes(plan, {"duration": duration, "faults": faults})
     return plan
 
 

@@ -85,7 +85,7 @@ async def transfer_leader(
     async with target.client() as client:
         await client.cluster.transfer_leader(topic, partition, to)
     what = f"partition {partition} of {topic}" if topic else "the controller"
-    output.say(f"transferred the leadership of {what}")
+    output.print_text(f"transferred the leadership of {what}")
 
 
 async def _query_status(target: Target) -> status_formatting.Snapshot:
@@ -95,11 +95,11 @@ async def _query_status(target: Target) -> status_formatting.Snapshot:
     node responds at once, wait for the usual timeout.
     """
     try:
-        async with target.during_outage() as client:
-            return await take_snapshot(client, target.named)
+        async with target.client_during_outage() as client:
+            return await take_snapshot(client, target.configured_node_ids)
     except Unavailable:
-        async with target.look_up() as retrying_client:
-            return await take_snapshot(retrying_client, target.named)
+        async with target.lookup_client() as retrying_client:
+            return await take_snapshot(retrying_client, target.configured_node_ids)
 
 
 async def take_snapshot(client: Client, named: Iterable[int] = ()) -> status_formatting.Snapshot:
@@ -112,7 +112,7 @@ async def take_snapshot(client: Client, named: Iterable[int] = ()) -> status_for
 
     async def judge(node: ClusterNodeDescription) -> tuple[str, ...]:
         try:
-            return status_formatting.unready(node, await client.cluster.server_info(node.info.node_id))
+            return status_formatting.unready_reasons(node, await client.cluster.server_info(node.info.node_id))
         except RaftmqError:
             return ()  # reported as a node that does not answer
 

@@ -12,7 +12,7 @@ import typer
 from raftmq.cli import output, plan_formatting
 from raftmq.cli.command_runner import JsonOption, Target, Work, YesOption, client_command, confirm, run
 from raftmq.cli.exit_codes import CommandError, ExitCode
-from raftmq.cli.time_options import span
+from raftmq.cli.time_options import format_duration
 from raftmq.client import Client
 from raftmq.client.cluster import Cluster, GroupRecovery, RecoveryPlan
 from raftmq.client.types import ClusterDescription, ClusterVersion, OperationDescription, VersionHold
@@ -87,7 +87,7 @@ async def add_node(
             )
             raise CommandError(missing, code=ExitCode.USAGE) from error
 
-    await operate(target, mode, as_json, begin)
+    await run_operation(target, mode, as_json, begin)
 
 
 @client_command
@@ -96,7 +96,7 @@ async def drain(target: Target, node: NodeArgument, mode: Mode, as_json: JsonOpt
 
     A node's id covers all processes of its host. The id of an additional process drains only that process.
     """
-    await operate(target, mode, as_json, lambda cluster: cluster.drain_node(node, validate_only=mode.check))
+    await run_operation(target, mode, as_json, lambda cluster: cluster.drain_node(node, validate_only=mode.check))
 
 
 @client_command
@@ -110,7 +110,7 @@ async def remove_node(
     as_json: JsonOption = False,
 ) -> None:
     """Permanently remove a drained node and all its processes. The node cannot rejoin with its old data directory."""
-    await operate(target, mode, as_json, lambda cluster: cluster.remove_node(node, validate_only=mode.check))
+    await run_operation(target, mode, as_json, lambda cluster: cluster.remove_node(node, validate_only=mode.check))
 
 
 @client_command
@@ -133,13 +133,13 @@ async def move_replica(
     def begin(cluster: Cluster) -> Awaitable[OperationDescription]:
         return cluster.move_replica(topic, partition, source, to, validate_only=mode.check)
 
-    await operate(target, mode, as_json, begin)
+    await run_operation(target, mode, as_json, begin)
 
 
 @client_command
 async def repair_node(target: Target, node: NodeArgument, mode: Mode, as_json: JsonOption = False) -> None:
     """Rebuild a node's replicas after it lost its disk and was restarted with an empty one."""
-    await operate(target, mode, as_json, lambda cluster: cluster.repair_node(node, validate_only=mode.check))
+    await run_operation(target, mode, as_json, lambda cluster: cluster.repair_node(node, validate_only=mode.check))
 
 
 @client_command
@@ -159,12 +159,12 @@ async def give_up_lost(
     """
     if not yes:
         confirm(f"Permanently give up the lost records {first} to {last} of {topic}/{partition}?")
-    async with target.during_outage() as client:
+    async with target.client_during_outage() as client:
         given_up = await client.cluster.give_up_lost_records(topic, partition, first, last)
     if as_json:
         output.show_json({"offsets": given_up})
     else:
-        output.say(f"gave up {output.plural(given_up, 'record')} of {topic}/{partition}")
+        output.print_text(f"gave up {output.plural(given_up, 'record')} of {topic}/{partition}")
 
 
 @client_command
@@ -183,9 +183,9 @@ async def balance(target: Target, mode: Mode, as_json: JsonOption = False) -> No
         _show(planned, as_json)
         return
     if planned.plan is not None and not as_json:
-        output.say(plan_formatting.summary(planned.plan))
+        output.print_text(plan_formatting.summary(planned.plan))
         _show_plan(planned)
-    await operate(target, mode, as_json, lambda cluster: cluster.balance())
+    await run_operation(target, mode, as_json, lambda cluster: cluster.balance())
 
 
 @client_command
@@ -233,17 +233,19 @@ async def _cancel(client: Client, operation_id: int) -> OperationDescription:
     try:
         return await client.cluster.wait(operation_id, timeout_ms=CANCEL_WAIT_MS, told=_Progress().update)
     except DeadlineExceeded:
-        output.notice("moves in progress are still being rolled back or completed: 'raftmq cluster operations'")
+        output.print_notice("moves in progress are still being rolled back or completed: 'raftmq cluster operations'")
         return cancelled
 
 
-async def operate(target: Target, mode: Mode, as_json: bool, begin: Begin) -> None:
+async def run_operation(target: Target, mode: Mode, as_json: bool, begin: Begin) -> None:
     """Start a cluster operation and, depending on `mode`, wait for it. Exits with code 1 if it is cancelled."""
     async with target.client() as client:
         operation = await begin(client.cluster)
         if not (mode.no_wait or mode.check or operation.is_over):
             cancel = f"'raftmq cluster operations cancel {operation.operation_id}'"
-            output.notice(f"{_line(operation)}; press Ctrl-C to stop waiting, or run {cancel} to cancel the operation")
+            output.print_notice(
+                f"{_format_operation(operation)}; press Ctrl-C to stop waiting, or run {cancel} to cancel the operation"
+            )
             operation = await client.cluster.wait(operation.operation_id, timeout_ms=WAIT_MS, told=_Progress().update)
     _show(operation, as_json)
     if operation.state == "cancelled":
@@ -254,21 +256,21 @@ def _show(operation: OperationDescription, as_json: bool) -> None:
     if as_json:
         output.show_json(asdict(operation))
     elif operation.is_over and not operation.operation_id:
-        output.say(f"nothing to move: {operation.reason}")
+        output.print_text(f"nothing to move: {operation.reason}")
     elif not operation.operation_id:
         moves = "" if operation.plan is None else f"; {plan_formatting.summary(operation.plan)}"
-        output.say(f"{_what(operation)}: the operation is possible{moves}")
+        output.print_text(f"{_describe_operation(operation)}: the operation is possible{moves}")
         _show_plan(operation)
     else:
         why = f"; {operation.reason}" if operation.is_over and operation.reason else ""
-        output.say(f"{_line(operation)}{why}")
+        output.print_text(f"{_format_operation(operation)}{why}")
 
 
 def _show_plan(operation: OperationDescription) -> None:
     if operation.plan is not None and (operation.plan.moves or operation.kind == "balance"):
         output.show(plan_formatting.tables(operation.plan))
-    if more := plan_formatting.afterwards(operation):
-        output.say(more)
+    if more := plan_formatting.next_steps_hint(operation):
+        output.print_text(more)
 
 
 class _Progress:
@@ -282,11 +284,11 @@ class _Progress:
         if state != self._printed and operation.reason and not operation.is_over:
             done = operation.moves - operation.moves_left
             moved = f"{done} of {operation.moves} replicas moved; " if operation.moves else ""
-            output.notice(f"{moved}{operation.reason}")
+            output.print_notice(f"{moved}{operation.reason}")
         self._printed = state
 
 
-def _what(operation: OperationDescription) -> str:
+def _describe_operation(operation: OperationDescription) -> str:
     if operation.kind == "change_replication_factor":
         return f"{operation.kind} of {operation.topic or 'a deleted topic'} to {operation.replication_factor}"
     if operation.kind == "move_replica":
@@ -296,15 +298,15 @@ def _what(operation: OperationDescription) -> str:
     return "balance" if operation.kind == "balance" else f"{operation.kind} {operation.node_id}"
 
 
-def _line(operation: OperationDescription) -> str:
-    return f"operation {operation.operation_id}: {_what(operation)}: {operation.state}"
+def _format_operation(operation: OperationDescription) -> str:
+    return f"operation {operation.operation_id}: {_describe_operation(operation)}: {operation.state}"
 
 
 def _row(operation: OperationDescription) -> tuple[object, ...]:
     # A cancelled operation has no moves left; its reason says how many were done.
     is_counted = operation.moves and operation.state != "cancelled"
     left = f"{operation.moves_left} of {operation.moves}" if is_counted else "-"
-    return operation.operation_id, _what(operation), operation.state, left, operation.reason or "-"
+    return operation.operation_id, _describe_operation(operation), operation.state, left, operation.reason or "-"
 
 
 @client_command
@@ -317,44 +319,46 @@ def upgrade(target: Target, yes: YesOption = False) -> Work:
     seen: list[ClusterVersion] = []
 
     async def look() -> None:
-        async with target.look_up() as client:
-            seen.append(_known(await client.cluster.describe()))
+        async with target.lookup_client() as client:
+            seen.append(_require_version(await client.cluster.describe()))
 
     async def finish(version: int) -> None:
         async with target.client() as client:
             await client.cluster.raise_version(version)
-        output.say(f"the cluster uses version {version}")
+        output.print_text(f"the cluster uses version {version}")
 
     run(look)
     (standing,) = seen
     hold = standing.hold
     if hold is None:
-        output.say(_nothing_held(standing))
+        output.print_text(_no_hold_message(standing))
         raise typer.Exit(ExitCode.FAILED if standing.behind or standing.unheard else ExitCode.OK)
-    output.say("\n".join(brings(standing.version, hold.version)))
+    output.print_text("\n".join(new_features(standing.version, hold.version)))
     if hold.away:
-        output.notice(f"{nodes(hold.away)} is down: if it was rolled back to the previous release, it cannot rejoin")
+        output.print_notice(
+            f"{format_nodes(hold.away)} is down: if it was rolled back to the previous release, it cannot rejoin"
+        )
     if not yes:
         confirm("This cannot be undone. Raise the cluster version?")
     return finish(hold.version)
 
 
-def held_back(hold: VersionHold) -> str:
+def upgrade_hold_message(hold: VersionHold) -> str:
     """Explain why a rolling upgrade is not finalized yet although all nodes are upgraded, and when it will be."""
     causes = []
     if hold.held_by:
-        causes.append(f"{nodes(hold.held_by)} (timeouts.downgrade_window_ms is 0 there)")
+        causes.append(f"{format_nodes(hold.held_by)} (timeouts.downgrade_window_ms is 0 there)")
     if hold.away:
-        causes.append(f"{nodes(hold.away)} being down")
+        causes.append(f"{format_nodes(hold.away)} being down")
     if hold.rises_in_ms is not None:
-        causes.append(f"timeouts.downgrade_window_ms for {_about(hold.rises_in_ms)} more")
+        causes.append(f"timeouts.downgrade_window_ms for {_format_rough_duration(hold.rises_in_ms)} more")
     return (
         f"version {hold.version} is held back by {' and by '.join(causes)}: until it is enabled, nodes can be rolled "
         "back to their previous release; 'raftmq cluster upgrade' enables it now"
     )
 
 
-def brings(present: int, version: int) -> list[str]:
+def new_features(present: int, version: int) -> list[str]:
     """List the features that each cluster version after `present` adds, up to `version`."""
     # Import lazily, because this loads the whole metadata package, which no other command needs.
     from raftmq.core.metadata.feature_gates import VERSION_FEATURES
@@ -366,17 +370,17 @@ def brings(present: int, version: int) -> list[str]:
     return [f"the cluster uses version {present}, and all nodes support {version}, which adds:", *gains]
 
 
-def nodes(numbers: Sequence[int]) -> str:
+def format_nodes(numbers: Sequence[int]) -> str:
     return f"node {', '.join(map(str, numbers))}"
 
 
-def _about(milliseconds: int) -> str:
+def _format_rough_duration(milliseconds: int) -> str:
     """Format a duration, rounded up to hours, minutes or seconds."""
     unit = next((unit for unit in (3_600_000, 60_000) if milliseconds > unit), 1_000)
-    return span(-(-milliseconds // unit) * unit)
+    return format_duration(-(-milliseconds // unit) * unit)
 
 
-def _known(cluster: ClusterDescription) -> ClusterVersion:
+def _require_version(cluster: ClusterDescription) -> ClusterVersion:
     if cluster.version is None:
         raise CommandError(
             "the responding node is too old to report the cluster version: upgrade it first", code=ExitCode.FAILED
@@ -384,11 +388,11 @@ def _known(cluster: ClusterDescription) -> ClusterVersion:
     return cluster.version
 
 
-def _nothing_held(standing: ClusterVersion) -> str:
+def _no_hold_message(standing: ClusterVersion) -> str:
     if standing.behind:
-        waits = f"version {standing.newest} requires {nodes(standing.behind)} to be upgraded or removed first"
+        waits = f"version {standing.newest} requires {format_nodes(standing.behind)} to be upgraded or removed first"
     elif standing.unheard:
-        waits = f"{nodes(standing.unheard)} has not registered yet: try again"
+        waits = f"{format_nodes(standing.unheard)} has not registered yet: try again"
     else:
         waits = "that is the newest version that its nodes support"
     return f"the cluster uses version {standing.version}: {waits}"
@@ -436,23 +440,23 @@ async def recover(
 
     Without --confirm, nothing is changed. The command shows what survives, what may be missing, and how to proceed.
     """
-    async with target.during_outage() as client:
+    async with target.client_during_outage() as client:
         plan = await client.cluster.recover(confirm)
     if as_json:
         output.show_json(asdict(plan))
     elif not plan.plan_id:
-        output.say("every group has a majority: there is nothing to recover")
+        output.print_text("every group has a majority: there is nothing to recover")
     else:
-        for line in _done(plan) if plan.done else _planned(plan):
+        for line in _recovery_result_lines(plan) if plan.done else _recovery_plan_lines(plan):
             output.console.print(line, markup=False, soft_wrap=True)
 
 
-def _planned(plan: RecoveryPlan) -> Iterable[object]:
-    yield f"A majority of the replicas is lost for {_groups(plan)}. Nothing has been changed yet."
+def _recovery_plan_lines(plan: RecoveryPlan) -> Iterable[object]:
+    yield f"A majority of the replicas is lost for {_format_groups(plan)}. Nothing has been changed yet."
     yield ""
     yield output.table("", COLUMNS, (_group_row(group) for group in plan.groups))
     yield ""
-    lost = output.nodes(disk.node_id for disk in plan.given_up)
+    lost = output.format_nodes(disk.node_id for disk in plan.given_up)
     if plan.given_up:
         yield f"Recovering from the surviving replicas permanently abandons the disks of {lost}:"
         for disk in plan.given_up:
@@ -472,15 +476,15 @@ def _planned(plan: RecoveryPlan) -> Iterable[object]:
     yield f"To proceed, run 'raftmq cluster recover --confirm {plan.plan_id}'"
 
 
-def _done(plan: RecoveryPlan) -> Iterable[object]:
-    yield f"recovered from the surviving replicas: {_groups(plan)}"
+def _recovery_result_lines(plan: RecoveryPlan) -> Iterable[object]:
+    yield f"recovered from the surviving replicas: {_format_groups(plan)}"
     yield "records can be read; writes resume for each partition once it has its minimum number of in-sync replicas"
     for disk in plan.given_up:
         first = "" if disk.replaced else "start it with an empty data directory, then "
         yield f"node {disk.node_id}: {first}'raftmq cluster repair-node {disk.node_id}' brings its replicas back"
 
 
-def _groups(plan: RecoveryPlan) -> str:
+def _format_groups(plan: RecoveryPlan) -> str:
     partitions = sum(bool(group.topic) for group in plan.groups)
     parts = ["the metadata"] if partitions < len(plan.groups) else []
     return " and ".join([*parts, *([output.plural(partitions, "partition")] if partitions else [])])

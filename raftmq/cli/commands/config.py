@@ -9,7 +9,7 @@ import typer
 from rich.markup import escape
 
 from raftmq.cli import output
-from raftmq.cli.command_runner import DEFAULT_CONFIG, JsonOption, edge
+from raftmq.cli.command_runner import DEFAULT_CONFIG, JsonOption, exit_on_error
 from raftmq.cli.exit_codes import ExitCode
 from raftmq.config import CONFIG_VARIABLE, dump, load
 from raftmq.config.validation import Finding, Severity, check
@@ -22,14 +22,14 @@ FileArgument = Annotated[
 
 
 @app.command()
-@edge()
+@exit_on_error()
 def show(file: FileArgument = DEFAULT_CONFIG) -> None:
     """Print the effective configuration, with defaults and RAFTMQ_CFG_* variables applied."""
     print(dump(load(file)), end="")
 
 
 @app.command("check")
-@edge()
+@exit_on_error()
 def check_file(file: FileArgument = DEFAULT_CONFIG, as_json: JsonOption = False) -> None:
     """Validate a cluster.yml as a node would, and print errors and warnings with their line numbers.
 
@@ -38,11 +38,11 @@ def check_file(file: FileArgument = DEFAULT_CONFIG, as_json: JsonOption = False)
     config, findings = check(file)
     if as_json:
         output.show_json(
-            {"file": str(file), "usable": config is not None, "findings": [_document(f) for f in findings]}
+            {"file": str(file), "usable": config is not None, "findings": [_finding_to_json(f) for f in findings]}
         )
     else:
         for finding in findings:
-            output.show(_line(file, finding))
+            output.show(_format_finding(file, finding))
         warnings = f", with {output.plural(len(findings), 'warning')}" if findings else ""
         if config is not None:
             output.show(f"{escape(str(file))} can be used: {output.plural(len(config.nodes), 'node')}{warnings}")
@@ -52,14 +52,14 @@ def check_file(file: FileArgument = DEFAULT_CONFIG, as_json: JsonOption = False)
         raise typer.Exit(ExitCode.USAGE)
 
 
-def _line(file: Path, finding: Finding) -> str:
+def _format_finding(file: Path, finding: Finding) -> str:
     """Format a configuration error or warning like a compiler message, so that editors can jump to its line."""
     location = str(file) if finding.line is None else f"{file}:{finding.line}"
     text = f"{finding.key}: {finding.text}" if finding.key else finding.text
     return f"{escape(location)}: [{_COLOURS[finding.severity]}]{finding.severity.value}:[/] {escape(text)}"
 
 
-def _document(finding: Finding) -> dict[str, object]:
+def _finding_to_json(finding: Finding) -> dict[str, object]:
     return {
         "severity": finding.severity.value,
         "line": finding.line,

@@ -63,8 +63,8 @@ def conformance(
             output.show_json({"level": level.value, "folder": str(folder), "experiments": results})
         else:
             for verdict in verdicts:
-                output.say("\n  ".join([f"{verdict.level.value} {verdict.experiment}", *verdict.reasons]))
-            output.say(f"{level.value}: the reports and logs are in {folder}")
+                output.print_text("\n  ".join([f"{verdict.level.value} {verdict.experiment}", *verdict.reasons]))
+            output.print_text(f"{level.value}: the reports and logs are in {folder}")
         raise typer.Exit(ChaosExit[level.name])
 
     run(command)
@@ -83,7 +83,7 @@ def _check_usage(program: list[str], names: list[str], folder: Path) -> None:
 async def _run_one(name: str, program: list[str], folder: Path) -> Verdict:
     experiment = suite.load(name, program, Path.cwd())
     view = View(output.notices, f"{name}: {experiment.shows}")
-    with view.shown():
+    with view.show_live():
         verdict = await suite.run(
             experiment, Settings(folder, random.randrange(10**6), sys.executable, LocalCluster), view
         )

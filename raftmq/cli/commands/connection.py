@@ -9,7 +9,7 @@ import typer
 from raftmq.cli import output
 from raftmq.cli.command_runner import JsonOption, Target, Work, YesOption, client_command, confirm
 from raftmq.client.connections import ConnectionDescription, ConnectionProtocol, ConsumerDescription
-from raftmq.health.assessment import duration, name_nodes
+from raftmq.health.assessment import format_duration, name_nodes
 
 app = typer.Typer(help="List and close the client connections of all protocols.", no_args_is_help=True)
 
@@ -37,15 +37,15 @@ async def list_connections(
 
     The connection with the oldest unacknowledged message comes first, so a hung consumer is at the top.
     """
-    async with target.look_up() as client:
+    async with target.lookup_client() as client:
         listing = await client.connections.list(
             protocol=protocol, topic=topic, group=group, containing=text, limit=limit
         )
     output.show_list(listing.connections, _COLUMNS, _row, as_json=as_json, nothing="no connections")
     if more := listing.total - len(listing.connections):
-        output.notice(f"{more:,} more are not shown: use --max or a filter")
+        output.print_notice(f"{more:,} more are not shown: use --max or a filter")
     if listing.unreachable_nodes:
-        output.notice(f"no response from {name_nodes(listing.unreachable_nodes)}, so the list may be incomplete")
+        output.print_notice(f"no response from {name_nodes(listing.unreachable_nodes)}, so the list may be incomplete")
 
 
 @app.command()
@@ -69,13 +69,13 @@ def close(
     async def work() -> None:
         async with target.client() as client:
             await client.connections.close(id, reason=reason)
-        output.say(f"closed connection {id}")
+        output.print_text(f"closed connection {id}")
 
     return work()
 
 
 def _row(connection: ConnectionDescription) -> tuple[object, ...]:
-    consumed = list(dict.fromkeys(map(_consumed, connection.consumers)))
+    consumed = list(dict.fromkeys(map(_format_consumer_source, connection.consumers)))
     more = f" and {len(consumed) - CONSUMERS_SHOWN} more" * (len(consumed) > CONSUMERS_SHOWN)
     return (
         connection.id,
@@ -85,13 +85,13 @@ def _row(connection: ConnectionDescription) -> tuple[object, ...]:
         output.printable(connection.client_name[:40]) or "-",
         output.printable(", ".join(consumed[:CONSUMERS_SHOWN]) + more) or "-",
         f"{connection.unacknowledged:,}",
-        duration(connection.oldest_unacknowledged_ms) if connection.unacknowledged else "-",
+        format_duration(connection.oldest_unacknowledged_ms) if connection.unacknowledged else "-",
         f"{connection.published_per_s:,.0f}",
         f"{connection.delivered_per_s:,.0f}",
     )
 
 
-def _consumed(consumer: ConsumerDescription) -> str:
+def _format_consumer_source(consumer: ConsumerDescription) -> str:
     if consumer.queue_name:
         return consumer.queue_name
     partitions = f"/{','.join(map(str, consumer.partitions))}" if consumer.partitions else ""

@@ -16,9 +16,9 @@ from typing import Annotated, Literal
 import typer
 
 from raftmq.cli import output
-from raftmq.cli.command_runner import PartitionsOption, RetryNotifier, Target, client_command, while_read
-from raftmq.cli.input.record_parser import separator_of
-from raftmq.cli.offset_options import Position, check_reached, explain_out_of_range, now_of, start_of
+from raftmq.cli.command_runner import PartitionsOption, RetryNotifier, Target, client_command, stop_on_broken_pipe
+from raftmq.cli.input.record_parser import parse_separator
+from raftmq.cli.offset_options import Position, check_reached, cluster_time, explain_out_of_range, start_of
 from raftmq.cli.stdout_pipe import write_taken
 from raftmq.client import Client, ConsumedRecord, Consumer, GroupConsumer
 from raftmq.client._consume.commits import CommitMode
@@ -31,7 +31,7 @@ NOTICE_TIMEOUT_MS = 5_000
 
 
 @dataclass(frozen=True)
-class Membership:
+class GroupMemberOptions:
     """These options apply when the command joins a consumer group."""
 
     group: Annotated[
@@ -125,7 +125,7 @@ async def consume(
         str, typer.Option(help="Read from in-sync replicas in this rack, which may lag slightly behind the leader.")
     ] = "",
     *,
-    member: Membership,
+    member: GroupMemberOptions,
     as_json: Annotated[
         bool, typer.Option("--json", help="Print each record as one line of JSON, with its key, headers and offset.")
     ] = False,
@@ -137,7 +137,7 @@ async def consume(
     """
     begin = start_of(start, datetime.now(UTC))
     member.check(names, is_placed=bool(partition) or begin not in ("earliest", "latest"))
-    line = _json_line if as_json or form == "json" else _text_line(separator_of(key_separator))
+    line = _json_line if as_json or form == "json" else _text_line(parse_separator(key_separator))
     printer = _Printer(line, maximum, write_taken if member.group else _write)
     try:
         async with target.client(RetryNotifier(", ".join(names), reads=True)) as client:
@@ -145,9 +145,9 @@ async def consume(
                 consumer: Consumer | GroupConsumer = member.consumer(client, names, begin, rack)
             else:
                 until: Literal["high_watermark"] | None = None if follow else "high_watermark"
-                position = start_of(start, now_of(client))
+                position = start_of(start, cluster_time(client))
                 consumer = client.consumer(names[0], partitions=partition, start=position, until=until, rack=rack)
-            async with _committed_notice(client, member), consumer, while_read():
+            async with _committed_notice(client, member), consumer, stop_on_broken_pipe():
                 await printer.run(consumer)
             if not printer.printed:
                 await check_reached(client, names[0], begin, partition, "--from")
@@ -155,9 +155,9 @@ async def consume(
         raise explain_out_of_range(error, begin, names, member.group) from error
     finally:
         if member.commit == "manual" and printer.positions:
-            output.notice(f"not committed yet: raftmq group commit {quote(member.group)} {printer.positions}")
+            output.print_notice(f"not committed yet: raftmq group commit {quote(member.group)} {printer.positions}")
     if not printer.printed and output.notices.is_terminal:
-        output.notice("no records found; use --follow to wait for new ones")
+        output.print_notice("no records found; use --follow to wait for new ones")
 
 
 def _with_idle_notice(consumer: GroupConsumer) -> GroupConsumer:
@@ -167,7 +167,7 @@ def _with_idle_notice(consumer: GroupConsumer) -> GroupConsumer:
 
     def notify() -> None:
         if not consumer.assignment:
-            output.notice(
+            output.print_notice(
                 f"this member has been assigned no partitions yet: 'raftmq group describe {quote(consumer.group)}' "
                 "shows who has them, 'raftmq cluster status' shows whether there is a quorum"
             )
@@ -177,7 +177,7 @@ def _with_idle_notice(consumer: GroupConsumer) -> GroupConsumer:
 
 
 @asynccontextmanager
-async def _committed_notice(client: Client, member: Membership) -> AsyncIterator[None]:
+async def _committed_notice(client: Client, member: GroupMemberOptions) -> AsyncIterator[None]:
     """Print the consumer group's committed offsets if the output pipe is closed early.
 
     A reader such as `head` may consume more records than it shows, so the user needs to know where the group resumes.
@@ -192,7 +192,7 @@ async def _committed_notice(client: Client, member: Membership) -> AsyncIterator
                 )
                 entries = sorted(committed.items())
                 positions = " ".join(f"{topic}/{number}={entry.offset}" for (topic, number), entry in entries)
-                output.notice(
+                output.print_notice(
                     f"the output was closed; group {member.group} resumes at {positions}. --max N prints exactly N "
                     "records, and commits no others"
                 )

@@ -77,8 +77,10 @@ async def apply(
     else:
         for row in rows:
             if row["state"] != State.UNCHANGED.value:
-                output.say(f"{row['state']:<9} {row['resource']}{row['detail'] and ': '}{row['detail']}")
-        output.notice(", ".join(f"{count} {state.value}" for state, count in counts.items()) or "the file is empty")
+                output.print_text(f"{row['state']:<9} {row['resource']}{row['detail'] and ': '}{row['detail']}")
+        output.print_notice(
+            ", ".join(f"{count} {state.value}" for state, count in counts.items()) or "the file is empty"
+        )
     if counts[State.DIFFERENT] or counts[State.FAILED]:
         hint = "'raftmq topic alter' and 'raftmq queue set' change existing settings" if counts[State.DIFFERENT] else ""
         raise CommandError(

@@ -9,7 +9,7 @@ from typing import Annotated, Any
 import typer
 
 from raftmq.cli import output
-from raftmq.cli.amqp_formatting import compared_value
+from raftmq.cli.amqp_formatting import format_header_value
 from raftmq.cli.command_runner import JsonOption, Target, client_command
 from raftmq.cli.exit_codes import CommandError, explain
 from raftmq.cli.input.options import HeaderOption, parse_headers
@@ -34,7 +34,7 @@ LabelOption = Annotated[
 
 
 @dataclass(frozen=True)
-class Binding:
+class BindingOptions:
     """These options identify a binding."""
 
     topic: Annotated[
@@ -110,24 +110,24 @@ async def delete(
     """Delete an exchange and its bindings. Topics and their records are kept."""
     async with target.client() as client:
         await client.exchanges.delete(name, force=force)
-    output.say(f"deleted exchange {name}")
+    output.print_text(f"deleted exchange {name}")
 
 
 @app.command()
 @client_command
-async def bind(target: Target, name: ExchangeArgument, binding: Binding, as_json: JsonOption = False) -> None:
+async def bind(target: Target, name: ExchangeArgument, binding: BindingOptions, as_json: JsonOption = False) -> None:
     """Bind a topic or another exchange to an exchange. An empty header value matches any value."""
     await _change(target, name, binding, as_json, ends=False)
 
 
 @app.command()
 @client_command
-async def unbind(target: Target, name: ExchangeArgument, binding: Binding, as_json: JsonOption = False) -> None:
+async def unbind(target: Target, name: ExchangeArgument, binding: BindingOptions, as_json: JsonOption = False) -> None:
     """Remove a binding. Give the same options as for 'bind'; the label is optional."""
     await _change(target, name, binding, as_json, ends=True)
 
 
-async def _change(target: Target, name: str, binding: Binding, as_json: bool, *, ends: bool) -> None:
+async def _change(target: Target, name: str, binding: BindingOptions, as_json: bool, *, ends: bool) -> None:
     headers = parse_headers(binding.header)
     async with target.client() as client:
         change = client.exchanges.unbind if ends else client.exchanges.bind
@@ -147,13 +147,13 @@ async def _change(target: Target, name: str, binding: Binding, as_json: bool, *,
 @client_command
 async def list_exchanges(target: Target, as_json: JsonOption = False) -> None:
     """List all exchanges and their bindings."""
-    async with target.look_up() as client:
+    async with target.lookup_client() as client:
         exchanges = await client.exchanges.list()
     if as_json:
-        output.show_json([_plain(asdict(exchange)) for exchange in exchanges])
+        output.show_json([_to_json_value(asdict(exchange)) for exchange in exchanges])
         return
     if not exchanges:
-        output.notice("no exchanges yet; 'raftmq exchange declare NAME --type TYPE' creates one")
+        output.print_notice("no exchanges yet; 'raftmq exchange declare NAME --type TYPE' creates one")
         return
     _show_bindings(exchanges)
 
@@ -162,12 +162,12 @@ async def list_exchanges(target: Target, as_json: JsonOption = False) -> None:
 @client_command
 async def describe(target: Target, name: ExchangeArgument, as_json: JsonOption = False) -> None:
     """Show an exchange's type, its alternate exchange and its bindings."""
-    async with target.look_up() as client:
+    async with target.lookup_client() as client:
         matches = [exchange for exchange in await client.exchanges.list() if exchange.name == name]
     if not matches:
         raise UnknownExchange(f"there is no exchange '{name}'")
     if as_json:
-        output.show_json(_plain(asdict(matches[0])))
+        output.show_json(_to_json_value(asdict(matches[0])))
     else:
         _show_bindings(matches)
 
@@ -192,12 +192,12 @@ async def trace(
 ) -> None:
     """Show which topics a record would be routed to, and why. Nothing is sent."""
     headers = parse_headers(header)
-    async with target.look_up() as client:
+    async with target.lookup_client() as client:
         route = await client.exchanges.trace(name, routing_key=routing_key, headers=headers)
     if as_json:
-        output.show_json(_plain(asdict(route)))
+        output.show_json(_to_json_value(asdict(route)))
     else:
-        output.console.print(_story(route), markup=False, soft_wrap=True)
+        output.console.print(_format_route(route), markup=False, soft_wrap=True)
 
 
 def _show_change(done: str, exchange: ExchangeDescription, as_json: bool) -> None:
@@ -206,17 +206,17 @@ def _show_change(done: str, exchange: ExchangeDescription, as_json: bool) -> Non
     message = (
         f"{done}: exchange {exchange.name}, {exchange.kind}{alternate}, {count} binding{'' if count == 1 else 's'}"
     )
-    output.show_result(_plain(asdict(exchange)), message, as_json=as_json)
+    output.show_result(_to_json_value(asdict(exchange)), message, as_json=as_json)
 
 
 def _row(binding: BindingDescription) -> tuple[str, str]:
     """Return a binding's table row: the routing key or headers that it matches, and its destination."""
-    headers = ", ".join(f"{name}={compared_value(value)}" for name, value in binding.headers)
+    headers = ", ".join(f"{name}={format_header_value(value)}" for name, value in binding.headers)
     fits = f"{binding.match} of {headers}" if headers else binding.routing_key
     return fits, f"topic {binding.topic}" if binding.topic else f"exchange {binding.exchange}"
 
 
-def _story(route: RouteDescription) -> str:
+def _format_route(route: RouteDescription) -> str:
     lines = []
     for step in route.steps:
         lines.append(f"exchange {step.exchange}")
@@ -230,10 +230,10 @@ def _story(route: RouteDescription) -> str:
     return "\n".join(lines)
 
 
-def _plain(value: Any) -> Any:
+def _to_json_value(value: Any) -> Any:
     """Convert the bytes in a value to text, so that it can be written as JSON."""
     if isinstance(value, bytes):
         return value.decode(errors="replace")
     if isinstance(value, dict):
-        return {name: _plain(item) for name, item in value.items()}
-    return [_plain(item) for item in value] if isinstance(value, list | tuple) else value
+        return {name: _to_json_value(item) for name, item in value.items()}
+    return [_to_json_value(item) for item in value] if isinstance(value, list | tuple) else value

@@ -38,7 +38,7 @@ async def _explain(
 
     A problem of a `subject` is diagnosed again if this command sees more of the cluster than the nodes do.
     """
-    async with target.look_up() as client:
+    async with target.lookup_client() as client:
         explanation = await ask(client.monitoring)
     if explanation.level != "healthy" and subject is not None:
         explanation = await _explain_across_broken_links(target, subject) or explanation
@@ -47,9 +47,9 @@ async def _explain(
     else:
         output.show(Text(explanation.cause, style=f"bold {_COLOURS.get(explanation.level, '')}"))
         for line in explanation.evidence:
-            output.say(f"  - {line}")
+            output.print_text(f"  - {line}")
         for step in explanation.steps:
-            output.say(f"  > {step.text}" + f": {step.command}" * bool(step.command))
+            output.print_text(f"  > {step.text}" + f": {step.command}" * bool(step.command))
     if explanation.level != "healthy":
         raise typer.Exit(ExitCode.FAILED)
 
@@ -62,8 +62,8 @@ async def _explain_across_broken_links(target: Target, subject: Subject) -> Expl
     from raftmq.node.monitoring.diagnostics import explain_subject, link_runbook
 
     try:
-        async with target.during_outage() as client:
-            snapshot = await take_snapshot(client, target.named)
+        async with target.client_during_outage() as client:
+            snapshot = await take_snapshot(client, target.configured_node_ids)
     except RaftmqError:
         return None
     explanation = explain_subject(snapshot, subject) if snapshot.find_broken_links(snapshot.views) else None
@@ -156,7 +156,7 @@ async def explain_record(
     as_json: JsonOption = False,
 ) -> None:
     """Show the history of a record: who received it, which attempts failed, and who acknowledged it."""
-    async with target.look_up() as client:
+    async with target.lookup_client() as client:
         trace = await client.monitoring.trace_record(topic, partition, offset)
     if as_json:
         output.show_json(asdict(trace))
@@ -169,7 +169,7 @@ def _show_trace(trace: RecordTrace) -> None:
         ("now", event.group, event.detail, "-", "")
         if event.kind == "state"
         else (
-            "-" if event.time_is_unknown else _time(event.time_ms, "milliseconds"),
+            "-" if event.time_is_unknown else _format_time(event.time_ms, "milliseconds"),
             event.group or "-",
             event.kind,
             event.worker or "-",
@@ -179,9 +179,9 @@ def _show_trace(trace: RecordTrace) -> None:
     )
     output.show(output.table("", ("time", "group", "what", "worker", "detail"), rows))
     if trace.incomplete_after_ms is not None:
-        until = _time(trace.incomplete_after_ms, "seconds")
-        output.notice(f"the search limit was reached, so deliveries after {until} are not shown")
+        until = _format_time(trace.incomplete_after_ms, "seconds")
+        output.print_notice(f"the search limit was reached, so deliveries after {until} are not shown")
 
 
-def _time(wall_ms: int, precision: str) -> str:
+def _format_time(wall_ms: int, precision: str) -> str:
     return datetime.fromtimestamp(wall_ms / 1000).isoformat(" ", precision)

@@ -19,12 +19,12 @@ from raftmq.cli.backup_location import (
     ScratchOption,
     command_errors,
 )
-from raftmq.cli.backup_report import lost_lines, missing_lines, transaction_lines, transactions_document, when
-from raftmq.cli.command_runner import JsonOption, TopicArgument, edge
+from raftmq.cli.backup_report import format_time, lost_lines, missing_lines, transaction_lines, transactions_to_json
+from raftmq.cli.command_runner import JsonOption, TopicArgument, exit_on_error
 from raftmq.cli.exit_codes import CommandError, ExitCode
 
 
-@edge()
+@exit_on_error()
 def export(
     backup: BackupArgument,
     topic: TopicArgument,
@@ -55,7 +55,7 @@ def export(
     if not file.parent.is_dir():
         raise CommandError(f"there is no directory {file.parent}", code=ExitCode.USAGE)
     with (
-        BackupLocation(backup, at, point, key_file, scratch).opened([topic]) as local,
+        BackupLocation(backup, at, point, key_file, scratch).open_directory([topic]) as local,
         command_errors(),
         output.notices.status(escape(f"reading {local}")) as status,
     ):
@@ -65,21 +65,21 @@ def export(
     if as_json:
         output.show_json(
             {
-                **local.document(),
+                **local.to_json(),
                 "as_of_ms": opened.manifest.began_ms,
                 "records": done.records,
                 "missing": [asdict(missing) for missing in done.missing],
                 "lost": [asdict(loss) for loss in lost],
                 "malformed_batches": [{"partition": number, "offset": offset} for number, offset in done.malformed],
-                **transactions_document(done.outcomes),
+                **transactions_to_json(done.outcomes),
             }
         )
     else:
-        output.say(
-            f"exported {output.plural(done.records, 'record')} to {file}, as of {when(opened.manifest.began_ms)}"
+        output.print_text(
+            f"exported {output.plural(done.records, 'record')} to {file}, as of {format_time(opened.manifest.began_ms)}"
         )
     skipped = [f"skipped: the malformed batch at offset {at} of partition {number}" for number, at in done.malformed]
     for line in (*transaction_lines(done.outcomes), *missing_lines(done.missing), *lost_lines(lost), *skipped):
-        output.notice(line)
+        output.print_notice(line)
     if done.missing or done.malformed or lost:
         raise CommandError(f"{file} lacks some records of {topic}")

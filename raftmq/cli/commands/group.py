@@ -12,9 +12,9 @@ from rich.console import RenderableType
 
 from raftmq.cli import output
 from raftmq.cli.command_runner import JsonOption, PartitionsOption, Target, Work, YesOption, client_command, confirm
-from raftmq.cli.commands.apply import offer
-from raftmq.cli.offset_options import check_reached, now_of, start_of
-from raftmq.cli.time_options import moment
+from raftmq.cli.commands.apply import save_plan
+from raftmq.cli.offset_options import check_reached, cluster_time, start_of
+from raftmq.cli.time_options import format_timestamp
 from raftmq.client.groups import GroupDescription, GroupSummary
 from raftmq.errors import InvalidArgument
 
@@ -31,7 +31,7 @@ GroupArgument = Annotated[str, typer.Argument(metavar="GROUP", help="The consume
 @client_command
 async def list_groups(target: Target, as_json: JsonOption = False) -> None:
     """List the consumer groups that have members or committed offsets."""
-    async with target.look_up() as client:
+    async with target.lookup_client() as client:
         groups = await client.groups.list()
         has_shares = not as_json and any(group.settings.is_share for group in await client.queues.list_groups())
 
@@ -40,14 +40,14 @@ async def list_groups(target: Target, as_json: JsonOption = False) -> None:
 
     output.show_list(groups, ("group", "#members", "topics"), row, as_json=as_json, nothing="no groups")
     if has_shares:
-        output.notice("Kafka's share groups are not listed here: 'raftmq queue list' shows them")
+        output.print_notice("Kafka's share groups are not listed here: 'raftmq queue list' shows them")
 
 
 @app.command()
 @client_command
 async def describe(target: Target, group: GroupArgument, as_json: JsonOption = False) -> None:
     """Show a consumer group's members, assignments, committed offsets, and lag in records and in time."""
-    async with target.look_up() as client:
+    async with target.lookup_client() as client:
         described = await client.groups.describe(group)
     output.show_result(asdict(described), _tables(described), as_json=as_json)
 
@@ -73,7 +73,7 @@ def _tables(described: GroupDescription) -> RenderableType:
             _or_dash(entry.lag),
             "?" if entry.lag_ms is None else f"{entry.lag_ms / 1000:.1f} s",
             entry.member_id or "-",
-            "-" if entry.committed_at_ms is None else moment(entry.committed_at_ms),
+            "-" if entry.committed_at_ms is None else format_timestamp(entry.committed_at_ms),
             entry.metadata if len(entry.metadata) <= METADATA_SHOWN else f"{entry.metadata[:METADATA_SHOWN]}...",
         )
         for entry in described.partitions
@@ -116,7 +116,7 @@ async def commit(
 
     Offsets can only move forward; use 'reset' to go back. Active members keep reading from their own positions.
     """
-    offsets = dict(_position(text) for text in positions)
+    offsets = dict(_parse_position(text) for text in positions)
     async with target.client() as client:
         for (topic, partition), offset in offsets.items():
             (bounds,) = await client.list_offsets(topic, [partition])
@@ -126,10 +126,10 @@ async def commit(
                     "committed"
                 )
         await client.groups.commit_offsets(group, offsets, metadata=metadata, beside_members=True)
-    output.notice(f"group {group} resumes at {', '.join(positions)}")
+    output.print_notice(f"group {group} resumes at {', '.join(positions)}")
 
 
-def _position(text: str) -> tuple[tuple[str, int], int]:
+def _parse_position(text: str) -> tuple[tuple[str, int], int]:
     match = _POSITION.fullmatch(text)
     if match is None:
         raise typer.BadParameter(
@@ -175,21 +175,21 @@ async def reset(
     if to:
         start_of(to, datetime.now(UTC), "--to")  # validate the position before contacting the cluster
     async with target.client() as client:
-        position = start_of(to, now_of(client)) if to else None
+        position = start_of(to, cluster_time(client)) if to else None
         await check_reached(client, topic, position, partition, "--to")
         offsets = await client.groups.reset(
             group, topic, position, shift=shift, partitions=partition or (), metadata=metadata, dry_run=dry_run
         )
         if dry_run:
             chosen = {"topic": topic, "partitions": partition}
-            await offer(
+            await save_plan(
                 client, reset_offsets={"group": group, "topic": chosen, "metadata": metadata, **_to(position, shift)}
             )
     rows = [(f"{topic}/{change.partition}", _or_dash(change.before), change.after) for change in offsets]
     table = output.table("", ("partition", "#before", "#after"), rows)
     output.show_result([asdict(change) for change in offsets], table, as_json=as_json)
     if dry_run and not as_json:
-        output.notice("nothing was changed")
+        output.print_notice("nothing was changed")
 
 
 def _to(position: object, shift: int | None) -> dict[str, object]:
@@ -231,9 +231,9 @@ def delete(
         async with target.client() as client:
             if topic:
                 await client.groups.delete_offsets(group, topic, partition or ())
-                output.notice(f"deleted the offsets of group {group} in topic {topic}")
+                output.print_notice(f"deleted the offsets of group {group} in topic {topic}")
             else:
                 await client.groups.delete(group)
-                output.notice(f"deleted group {group}")
+                output.print_notice(f"deleted group {group}")
 
     return work()

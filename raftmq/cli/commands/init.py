@@ -10,7 +10,7 @@ from typing import Annotated
 import typer
 
 from raftmq.cli import output, process_lookup
-from raftmq.cli.command_runner import DEFAULT_CONFIG, edge
+from raftmq.cli.command_runner import DEFAULT_CONFIG, exit_on_error
 from raftmq.cli.commands import certs
 from raftmq.cli.exit_codes import CommandError, ExitCode
 from raftmq.config import Address, ClusterConfig, ConfigError, parse
@@ -82,11 +82,11 @@ def init(
         named = [host.strip() for host in hosts.split(",")]
         layout = Layout(cluster or CLUSTER_OF_HOSTS, named, first_port, data or DATA_OF_HOSTS, tls)
     file = directory / DEFAULT_CONFIG
-    with edge():
+    with exit_on_error():
         made = write(file, layout, replace=force)
         if tls:
-            with certs.signing():
-                make(CertificateDirectory.of(file))
+            with certs.explain_signing_errors():
+                make(CertificateDirectory.from_config_file(file))
         _say_what_is_next(file, layout, made)
 
 
@@ -110,7 +110,7 @@ def write(file: Path, layout: Layout, *, replace: bool = False) -> ClusterConfig
     return made
 
 
-def offer(file: Path) -> None:
+def offer_to_create_config(file: Path) -> None:
     """Offer to write a cluster.yml for local nodes. Raises CommandError unless a user at a terminal agrees.
 
     A script that runs in the wrong directory must not start an empty cluster there and send records to it.
@@ -126,7 +126,7 @@ def offer(file: Path) -> None:
     if not typer.confirm(question, default=True, err=True):
         raise nowhere
     write(file, Layout(CLUSTER, [LOOPBACK] * NODES))
-    output.notice(f"wrote {file}; the nodes keep their data in {Path.cwd() / DATA}")
+    output.print_notice(f"wrote {file}; the nodes keep their data in {Path.cwd() / DATA}")
 
 
 PROGRAMS = (
@@ -139,32 +139,32 @@ def _say_what_is_next(file: Path, layout: Layout, made: ClusterConfig) -> None:
     option = "" if file == DEFAULT_CONFIG else f" --config {shlex.quote(str(file))}"
     count = output.plural(len(made.nodes), "node")
     if layout.is_local:
-        output.notice(f"wrote {file}: {count} on this machine. Next: raftmq up{option}")
-        addresses = [address for node in made.nodes for address in made.node(node.id).binds]
-        if taken := [address for address in addresses if process_lookup.obstacle(address)]:
-            output.notice(
+        output.print_notice(f"wrote {file}: {count} on this machine. Next: raftmq up{option}")
+        addresses = [address for node in made.nodes for address in made.node(node.id).bind_addresses]
+        if taken := [address for address in addresses if process_lookup.bind_problem(address)]:
+            output.print_notice(
                 f"{taken[0]} is already in use: stop the process that listens there, or choose other ports with "
                 "--first-port"
             )
         if layout.tls:
-            output.notice(PROGRAMS)
+            output.print_notice(PROGRAMS)
         return
-    output.notice(f"wrote {file}: {count}. Next: copy it to each host, and start its node there")
+    output.print_notice(f"wrote {file}: {count}. Next: copy it to each host, and start its node there")
     for node in made.nodes:
-        output.notice(f"  {node.host}: raftmq serve --node {node.id}{option}")
+        output.print_notice(f"  {node.host}: raftmq serve --node {node.id}{option}")
     if layout.tls:
-        output.notice(
+        output.print_notice(
             "Also copy certs/ca.pem, certs/access.seed and each node's certificate and key to its host. Keep "
             "certs/ca.key here: anyone who has it can issue certificates. raftmq commands use certs/admin.pem, which "
             "has full access"
         )
-        output.notice(PROGRAMS)
-        output.notice(
+        output.print_notice(PROGRAMS)
+        output.print_notice(
             f"The console is at https://{Address(made.nodes[0].host, made.nodes[0].http_port)}. To log in, create a "
             "user with 'raftmq user add NAME' and 'raftmq acl grant NAME administrator'"
         )
     else:
-        output.notice(
+        output.print_notice(
             "Nothing is encrypted, and anyone who can reach the nodes' ports can read and change everything: restrict "
             "access with a firewall, or use --tls. The console and the Kafka, AMQP and SQS ports are off until you "
             "uncomment their lines"

@@ -13,7 +13,7 @@ from typing import Annotated
 
 import typer
 
-from raftmq.cli.command_runner import DEFAULT_CONFIG, ConfigOption, run, while_read
+from raftmq.cli.command_runner import DEFAULT_CONFIG, ConfigOption, run, stop_on_broken_pipe
 from raftmq.cli.exit_codes import CommandError
 from raftmq.cli.local_cluster import LocalCluster
 from raftmq.config import load
@@ -48,7 +48,7 @@ async def _print_logs(config: Path, only: int | None, maximum: int, follow: bool
         )
     _print_new_lines(files, maximum)
     if follow:
-        async with while_read():
+        async with stop_on_broken_pipe():
             while True:
                 await asyncio.sleep(POLL_INTERVAL_S)
                 _print_new_lines(files, None)

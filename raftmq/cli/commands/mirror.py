@@ -19,7 +19,7 @@ from raftmq.cli.command_runner import JsonOption, Target, Work, YesOption, clien
 from raftmq.cli.commands.mirror_failback import failback
 from raftmq.cli.commands.mirror_options import ExcludeOption, SourceOptions, TopicsArgument
 from raftmq.cli.exit_codes import CommandError, ExitCode
-from raftmq.cli.mirror_verdict import ALL_KINDS, ROWS_SHOWN, Verdict, ago
+from raftmq.cli.mirror_verdict import ALL_KINDS, ROWS_SHOWN, Verdict, format_age
 from raftmq.client.client import Client
 from raftmq.errors import RaftmqError
 from raftmq.mirror.destination import Destination
@@ -60,7 +60,7 @@ class Warnings:
             self._printed, self._until = set(), time.monotonic() + REPEAT_WARNING_S
         if text not in self._printed:
             self._printed.add(text)
-            output.notice(output.printable(text))
+            output.print_notice(output.printable(text))
 
 
 @app.command("run")
@@ -121,7 +121,7 @@ async def run_mirror(
                 await asyncio.wait([progress])
     except MirrorError as error:
         raise CommandError(str(error), hint=error.hint) from None
-    output.say("the mirror has finished, because all of its topics were promoted")
+    output.print_text("the mirror has finished, because all of its topics were promoted")
 
 
 async def _show_progress(mirror: Mirror) -> None:
@@ -129,7 +129,7 @@ async def _show_progress(mirror: Mirror) -> None:
     pause_s = PROGRESS_S if output.console.is_terminal else LOG_PROGRESS_S
     before = 0
     before_s = time.monotonic()
-    with _live() as live:
+    with _live_display() as live:
         while True:
             await asyncio.sleep(pause_s)
             rows = [
@@ -147,7 +147,7 @@ async def _show_progress(mirror: Mirror) -> None:
             before_s = now_s
             summary = f"{output.plural(len(rows), 'topic')}: {copied:,} records copied, {rate:,.0f}/s, lag {lag:,}"
             if live is None:
-                output.say(summary)
+                output.print_text(summary)
                 continue
             worst = sorted(rows, key=lambda row: (-row[3], row[0]))[:ROWS_SHOWN]
             cells = [(name, *(f"{number:,}" for number in numbers)) for name, *numbers in worst]
@@ -156,7 +156,7 @@ async def _show_progress(mirror: Mirror) -> None:
 
 
 @contextmanager
-def _live() -> Iterator[Live | None]:
+def _live_display() -> Iterator[Live | None]:
     if not output.console.is_terminal:
         yield None
         return
@@ -177,20 +177,22 @@ async def status(
     """Show how far the mirrored topics are behind their sources."""
     async with target.client() as client:
         mirrored_topics = await describe_topics(
-            Destination(client), await _mirrored(client, topics or ()), last_known=True
+            Destination(client), await _select_mirrored_topics(client, topics or ()), last_known=True
         )
 
     def row(topic: TopicStatus) -> tuple[object, ...]:
         lag = "unknown" if any(partition.error for partition in topic.partitions) else f"{topic.lag:,}"
-        return topic.topic, len(topic.partitions), lag, ago(topic.report_age_ms), topic.source
+        return topic.topic, len(topic.partitions), lag, format_age(topic.report_age_ms), topic.source
 
     columns = ("topic", "#partitions", "#lag", "last report", "source")
     output.show_list(mirrored_topics, columns, row, as_json=as_json, nothing="no mirrored topics")
     if differences := sum(not finding.is_limit for finding in findings_of(mirrored_topics, topics or ["*"])):
-        output.notice(f"the mirror has reported {output.plural(differences, 'difference')}: see 'raftmq mirror verify'")
+        output.print_notice(
+            f"the mirror has reported {output.plural(differences, 'difference')}: see 'raftmq mirror verify'"
+        )
 
 
-async def _mirrored(client: Client, patterns: Sequence[str]) -> list[str]:
+async def _select_mirrored_topics(client: Client, patterns: Sequence[str]) -> list[str]:
     """Return the mirrored topics that match `patterns`, or all if there are none. Each pattern must match one."""
     names = [topic.name for topic in await client.admin.list_topics() if topic.mirror_source]
     for pattern in patterns:
@@ -222,7 +224,7 @@ async def _compare(
             hint = f"the kinds are {', '.join(Kind)} and {ALL_KINDS}"
             raise CommandError(f"--accept does not know the kind '{kind}'", hint=hint, code=ExitCode.USAGE)
     destination = Destination(client)
-    names = await _mirrored(client, patterns)
+    names = await _select_mirrored_topics(client, patterns)
     if not names:
         raise CommandError("this cluster has no mirrored topics", hint="'raftmq mirror run' creates them")
     if wait_s is None:
@@ -233,7 +235,9 @@ async def _compare(
     if not confirmation.is_confirmed:  # Only the reports of other topics say why one is quarantined.
         with suppress(RaftmqError):
             others = await describe_topics(
-                destination, [name for name in await _mirrored(client, ()) if name not in names], last_known=True
+                destination,
+                [name for name in await _select_mirrored_topics(client, ()) if name not in names],
+                last_known=True,
             )
             relayed = (finding for finding in findings_of(others) if finding.topic in names)
             findings = sorted({*findings, *relayed})
@@ -259,7 +263,7 @@ async def verify(
     """
     async with target.client() as client:
         verdict = await _compare(client, topics or (), accept or (), wait, is_source_live=True)
-    output.show_result(verdict.document(), verdict.render(), as_json=as_json)
+    output.show_result(verdict.to_json(), verdict.render(), as_json=as_json)
     if verdict.confirmation.silent or not is_compared(verdict.confirmation.topics):
         raise CommandError(
             f"no running mirror has compared the topics{verdict.silent_topics()}",
@@ -267,8 +271,8 @@ async def verify(
             "up to date",
             code=ExitCode.UNAVAILABLE,
         )
-    if verdict.refused:
-        raise CommandError(verdict.summary(), hint=f"correct that, or ignore it with {verdict.accept_options()}")
+    if verdict.unaccepted_differences:
+        raise CommandError(verdict.format_summary(), hint=f"correct that, or ignore it with {verdict.accept_options()}")
     if not verdict.confirmation.is_confirmed:
         raise CommandError(
             f"the mirror has not caught up within {wait:g} s", hint="'raftmq mirror status' shows its lag"
@@ -309,7 +313,7 @@ def promote(
             verdict = await _compare(client, topics, accept or (), None if force or dry_run else wait)
         planned.extend(verdict.confirmation.topics)
         effect = "A promotion stops the mirror for these topics and makes them writable."
-        output.show_result(verdict.document(), verdict.render(effect), as_json=as_json)
+        output.show_result(verdict.to_json(), verdict.render(effect), as_json=as_json)
         if force or dry_run:
             return
         if not verdict.confirmation.is_confirmed:
@@ -319,9 +323,9 @@ def promote(
                 hint="stop the source's producers, end their open transactions, and keep 'raftmq mirror run' running; "
                 "if the source is lost, or an earlier promotion was interrupted, use --force",
             )
-        if verdict.refused:
+        if verdict.unaccepted_differences:
             raise CommandError(
-                f"nothing was promoted: {verdict.summary()}",
+                f"nothing was promoted: {verdict.format_summary()}",
                 hint=f"correct the differences and try again, or promote despite them with {verdict.accept_options()}",
             )
 
@@ -331,7 +335,7 @@ def promote(
         async with target.client() as client:
             for topic in planned:
                 await Destination(client).promote(topic.topic, topic.topic_id)
-                (output.notice if as_json else output.say)(f"promoted {topic.topic}")
+                (output.print_notice if as_json else output.print_text)(f"promoted {topic.topic}")
 
     run(plan)
     if not (yes or dry_run):

@@ -14,7 +14,7 @@ from raftmq.cli.command_runner import Target, Work, YesOption, client_command, c
 from raftmq.cli.commands.mirror_options import ExcludeOption, RaftmqSourceOptions, TopicsArgument
 from raftmq.cli.exit_codes import CommandError
 from raftmq.cli.saved_records import BINDINGS, DIVERGED, REMOVED, FileArchive
-from raftmq.mirror.failback import Descent, Failback, Plan, Prepared
+from raftmq.mirror.failback import Descent, Failback, FailbackPlan, PreparedTopic
 from raftmq.mirror.runner import MirrorOptions
 from raftmq.mirror.source import MirrorError
 
@@ -55,25 +55,25 @@ def failback(
     The command asks for confirmation before it makes topics read-only, and again before it empties any, unless --yes is
     given. If it is interrupted, run it again.
     """
-    options = source.checked()
+    options = source.to_source_options()
     archive = FileArchive(save_to)
     planned = list[Descent]()
-    prepared = list[Prepared]()
+    prepared = list[PreparedTopic]()
 
     @asynccontextmanager
-    async def connected() -> AsyncIterator[Failback]:
+    async def connect_failback() -> AsyncIterator[Failback]:
         try:
-            async with target.client() as client, options.connect(output.notice) as new:
+            async with target.client() as client, options.connect(output.print_notice) as new:
                 yield Failback(new, client, archive)
         except MirrorError as error:
             raise CommandError(str(error), hint=error.hint) from None
 
     async def plan() -> None:
-        async with connected() as work:
+        async with connect_failback() as work:
             planned.extend(_show_plan(await work.plan(MirrorOptions(topics, exclude or ()).selects)))
 
     async def prepare() -> None:
-        async with connected() as work:
+        async with connect_failback() as work:
             try:
                 prepared.extend(await work.prepare(planned))
             except OSError as error:
@@ -83,23 +83,23 @@ def failback(
                 raise CommandError(f"the records cannot be saved: {error}", hint=hint) from None
         for saved in archive.files:
             noun, which = CONTENTS[saved.path.name]
-            output.say(f"{saved.topic}: saved {output.plural(saved.count, noun)} {which}:")
+            output.print_text(f"{saved.topic}: saved {output.plural(saved.count, noun)} {which}:")
             print(f"  {saved.path}", flush=True)  # unwrapped, so that it can be copied
         for topic in prepared:
             if topic.full_copy_reason:
-                output.say(
+                output.print_text(
                     f"{topic.descent.old.name}: must be emptied and copied in full, because {topic.full_copy_reason}"
                 )
 
     async def finish() -> None:
         if dry_run:
             return
-        async with connected() as work:
+        async with connect_failback() as work:
             for topic in prepared:
                 await work.finish(topic)
                 effect = "was emptied" if topic.full_copy_reason else "keeps its records"
-                output.say(f"{topic.descent.old.name}: {effect}, and is now a mirror")
-        output.say("Start 'raftmq mirror run' with the same topics and clusters to copy the rest.")
+                output.print_text(f"{topic.descent.old.name}: {effect}, and is now a mirror")
+        output.print_text("Start 'raftmq mirror run' with the same topics and clusters to copy the rest.")
 
     run(plan)
     if planned and not dry_run:
@@ -111,16 +111,16 @@ def failback(
     return finish()
 
 
-def _show_plan(plan: Plan) -> list[Descent]:
+def _show_plan(plan: FailbackPlan) -> list[Descent]:
     """Print the plan, and return the topics to fail back. Raises CommandError if any is refused, or none matches."""
     for name in plan.only_old:
-        output.say(f"{name}: exists only in this cluster, and stays as it is")
+        output.print_text(f"{name}: exists only in this cluster, and stays as it is")
     for name in plan.finished:
-        output.say(f"{name}: is already a mirror of the new cluster")
+        output.print_text(f"{name}: is already a mirror of the new cluster")
     for descent in plan.topics:
-        output.say(f"{descent.old.name}: can be failed back")
+        output.print_text(f"{descent.old.name}: can be failed back")
     for name, reason in plan.refused.items():
-        output.say(f"{name}: cannot be failed back, because {reason}")
+        output.print_text(f"{name}: cannot be failed back, because {reason}")
     if plan.refused:
         raise CommandError(
             f"nothing was changed: {output.plural(len(plan.refused), 'topic')} cannot be failed back",

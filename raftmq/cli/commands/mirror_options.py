@@ -16,7 +16,7 @@ from raftmq.cli.exit_codes import CommandError, ExitCode, explain
 from raftmq.common.secret_files import read_secret_file
 from raftmq.errors import RaftmqError, Unauthenticated
 from raftmq.mirror.raftmq_source import RaftmqSource
-from raftmq.mirror.source import Source, Warn
+from raftmq.mirror.source import MirrorSource, Warn
 
 CREDENTIAL_VARIABLES = ("RAFTMQ_USER", "RAFTMQ_TOKEN", "RAFTMQ_TOKEN_FILE")
 
@@ -80,7 +80,7 @@ class SourceOptions:
         raise CommandError(problem, code=ExitCode.USAGE)
 
     @asynccontextmanager
-    async def connect(self, warn: Warn) -> AsyncIterator[Source]:
+    async def connect(self, warn: Warn) -> AsyncIterator[MirrorSource]:
         if self.from_raftmq:
             password = _read(self.source_password_file).partition("\n")[0] if self.source_password_file else None
             client = raftmq.connect(self.from_raftmq, tls=self.source_tls, user=self.source_user, password=password)
@@ -91,7 +91,7 @@ class SourceOptions:
                     raise _source_error(error, self.from_raftmq) from None
                 yield RaftmqSource(client)
             return
-        config = _properties(self.kafka_config) if self.kafka_config else {}
+        config = _parse_properties(self.kafka_config) if self.kafka_config else {}
         try:
             from raftmq.mirror.kafka_source import connect_kafka
         except ModuleNotFoundError as error:
@@ -112,7 +112,7 @@ class RaftmqSourceOptions:
     source_user: UserOption = None
     source_password_file: PasswordFileOption = None
 
-    def checked(self) -> SourceOptions:
+    def to_source_options(self) -> SourceOptions:
         if not self.from_raftmq:
             raise CommandError("--from-raftmq must be given", code=ExitCode.USAGE)
         options = SourceOptions(
@@ -144,7 +144,7 @@ def _read(path: Path) -> str:
         raise CommandError(f"{path} cannot be read: {error.strerror}", code=ExitCode.USAGE) from None
 
 
-def _properties(path: Path) -> dict[str, str]:
+def _parse_properties(path: Path) -> dict[str, str]:
     """Parse a file of NAME=VALUE lines. Errors never quote a line, because it may hold a password."""
     properties = {}
     for number, line in enumerate(_read(path).splitlines(), 1):

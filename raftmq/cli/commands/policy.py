@@ -72,7 +72,7 @@ async def set_policy(
         await client.policies.set(
             name, pattern, keys, vhost=vhost, apply_to=apply_to, priority=priority, operator=operator
         )
-    output.say(f"set policy {name}")
+    output.print_text(f"set policy {name}")
 
 
 @app.command("list")
@@ -83,7 +83,7 @@ async def list_policies(
     as_json: JsonOption = False,
 ) -> None:
     """List policies, with the highest priority first."""
-    async with target.look_up() as client:
+    async with target.lookup_client() as client:
         policies = await client.policies.list(vhost)
 
     def row(policy: PolicyDescription) -> tuple[str, ...]:
@@ -103,4 +103,4 @@ async def delete(
     """Delete a policy. Its queues and exchanges get the next matching policy, or their own settings."""
     async with target.client() as client:
         await client.policies.delete(name, vhost=vhost, operator=operator)
-    output.say(f"deleted policy {name}")
+    output.print_text(f"deleted policy {name}")

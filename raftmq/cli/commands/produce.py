@@ -18,7 +18,7 @@ from raftmq.cli.command_runner import JsonOption, RetryNotifier, Target, TopicAr
 from raftmq.cli.exit_codes import CommandError, ExitCode
 from raftmq.cli.input import line_reader, options
 from raftmq.cli.input.line_splitter import RowError
-from raftmq.cli.input.record_parser import Input, InputFormat, Row, separator_of
+from raftmq.cli.input.record_parser import Input, InputFormat, Row, parse_separator
 from raftmq.cli.input.whole_records import read_records
 from raftmq.cli.offset_options import OffsetRanges
 from raftmq.client import Acks, Client, NewRecord, Producer, RecordReceipt
@@ -119,7 +119,7 @@ async def produce(
     Encodings, Windows line endings, spreadsheet exports and gzip are detected, and reported on standard error.
     """
     sources = files or [line_reader.STDIN]
-    sender = _Sender(name, Acks[acks.name], extras.parsed())
+    sender = _Sender(name, Acks[acks.name], extras.parse())
     if form == "records":
         parsing = key, key_separator, delimiter, quoting != "auto", encoding, exact, deletions
         if any(parsing) or message_id is not None or extras != options.ExtrasOptions():
@@ -131,8 +131,10 @@ async def produce(
     _check_format(form, key, key_separator, delimiter, deletions)
     if form != "csv" and quoting != "auto":
         raise typer.BadParameter("requires --format csv", param_hint="--quoting")
-    reading = options.reading_of(encoding, exact=exact, is_text=form != "text")
-    given = Input(form, key, separator_of(key_separator), options.delimiter_of(delimiter), reading, deletions, quoting)
+    reading = options.build_read_options(encoding, exact=exact, is_text=form != "text")
+    given = Input(
+        form, key, parse_separator(key_separator), options.parse_delimiter(delimiter), reading, deletions, quoting
+    )
     if message_id is not None and compression != "none":
         raise typer.BadParameter("cannot be combined with --message-id", param_hint="--compression")
     await _check_files(sources, given)
@@ -145,7 +147,7 @@ async def produce(
                     await sender.send_all(producer, sources, given, partition, client.time_ms)
                 sender.raise_failure()
     except (asyncio.CancelledError, RaftmqError, CommandError) as end:
-        output.notice(sender.describe_unsent(end))
+        output.print_notice(sender.describe_unsent(end))
         raise
     sender.report(as_json)
 
@@ -168,7 +170,7 @@ async def _produce_records(
             await sender.send_records(producer, sources, partition)
         sender.raise_failure()
     except (asyncio.CancelledError, RaftmqError, CommandError) as end:
-        output.notice(sender.describe_unsent(end))
+        output.print_notice(sender.describe_unsent(end))
         raise
 
 
@@ -211,13 +213,14 @@ class _Sender:
         try:
             await self._send_all(producer, sources, given, partition, now_ms)
         except asyncio.CancelledError:
-            if self.unsettled:
+            if self.unsettled_count:
                 # The event loop prints this, not this task: the next Ctrl-C would be raised into the task, which would
                 # then wait for all records.
                 message = (
-                    f"waiting for {self.unsettled:,} records to be acknowledged; press Ctrl-C again to stop waiting"
+                    f"waiting for {self.unsettled_count:,} records to be acknowledged; press Ctrl-C again to stop "
+                    f"waiting"
                 )
-                asyncio.get_running_loop().call_soon(output.notice, message)
+                asyncio.get_running_loop().call_soon(output.print_notice, message)
             with suppress(TimeoutError):
                 async with asyncio.timeout(DRAIN_TIMEOUT_S):
                     await producer.close()
@@ -231,7 +234,7 @@ class _Sender:
         columns = (SpinnerColumn(), TextColumn("{task.completed:,.0f} records acknowledged"), TimeElapsedColumn())
         with Progress(*columns, console=output.notices, disable=quiet, transient=True) as progress:
             task = progress.add_task("produce", total=None)
-            async for chunk in _rows(sources, given):
+            async for chunk in _read_rows(sources, given):
                 deliver_at_ms, expires_at_ms = extras.times(now_ms())
                 for key, value in chunk:
                     receipt = await producer.enqueue(
@@ -246,7 +249,7 @@ class _Sender:
                     self.enqueued += 1
                     if self.enqueued % RUN_RECORDS == 0:
                         producer.rotate_partition()
-                    receipt.add_done_callback(self._settled)
+                    receipt.add_done_callback(self._on_receipt)
                 self.raise_failure()
                 progress.update(task, completed=self.acknowledged)
             await producer.flush()
@@ -265,7 +268,7 @@ class _Sender:
                 priority=record.priority,
             )
             self.enqueued += 1
-            receipt.add_done_callback(self._settled)
+            receipt.add_done_callback(self._on_receipt)
             self.raise_failure()
         await producer.flush()
 
@@ -274,7 +277,7 @@ class _Sender:
     ) -> None:
         """Send the records of all sources together, under `message_id`."""
         records: list[NewRecord] = []
-        async for chunk in _rows(sources, given):
+        async for chunk in _read_rows(sources, given):
             records += [self._extras.record(value, key, client.time_ms()) for key, value in chunk]
             if len(records) > ONCE_MAX:
                 raise CommandError(f"--message-id supports at most {ONCE_MAX:,} records", code=ExitCode.USAGE)
@@ -288,7 +291,7 @@ class _Sender:
             self._is_at(receipt.partition, receipt.base_offset, receipt.count)
 
     @property
-    def unsettled(self) -> int:
+    def unsettled_count(self) -> int:
         """The number of records that were passed to the producer, but are not yet acknowledged or dropped."""
         return self.enqueued - self.acknowledged - self._dropped
 
@@ -297,9 +300,9 @@ class _Sender:
         `end`.
         """
         if isinstance(end, asyncio.CancelledError):
-            others = f"; {self.unsettled:,} were not, but may have been stored" if self.unsettled else ""
+            others = f"; {self.unsettled_count:,} were not, but may have been stored" if self.unsettled_count else ""
             return f"interrupted: {self.acknowledged:,} records were acknowledged{others}"
-        scheduled = f" ({self.spread()})" if self.acknowledged and self._extras.deliver_at else ""
+        scheduled = f" ({self.describe_distribution()})" if self.acknowledged and self._extras.deliver_at else ""
         return f"{self.acknowledged:,} records were acknowledged before{scheduled}:"
 
     def raise_failure(self) -> None:
@@ -313,21 +316,21 @@ class _Sender:
         if as_json:
             offsets = {str(partition): bounds for partition, bounds in sorted(self._offsets.items())}
             more = {"duplicates": self._duplicates, "dropped": self._dropped}
-            scheduled = {"scheduled": self._scheduled.document()} if self._extras.deliver_at else {}
+            scheduled = {"scheduled": self._scheduled.to_json()} if self._extras.deliver_at else {}
             counts = {name: count for name, count in more.items() if count}
             output.show_json(document | {"offsets": offsets} | scheduled | counts)
         else:
-            spread = self.spread()
+            spread = self.describe_distribution()
             duplicates = f"; {self._duplicates:,} of them were duplicates" if self._duplicates else ""
-            output.notice(
+            output.print_notice(
                 f"{output.plural(self.acknowledged, 'record')} acknowledged{': ' if spread else ''}{spread}{duplicates}"
             )
             if self._dropped:
-                output.notice(
+                output.print_notice(
                     f"{self._dropped:,} were dropped: a partition is full, and the overflow policy drops records"
                 )
 
-    def spread(self) -> str:
+    def describe_distribution(self) -> str:
         """Describe how many records went to each partition. For delayed delivery, also list their offsets."""
         return ", ".join(
             f"{count:,} in partition {partition}{self._scheduled.describe(self._topic, partition)}"
@@ -341,7 +344,7 @@ class _Sender:
         if self._extras.deliver_at:
             self._scheduled.add(self._topic, partition, first, count)
 
-    def _settled(self, receipt: asyncio.Future[RecordReceipt]) -> None:
+    def _on_receipt(self, receipt: asyncio.Future[RecordReceipt]) -> None:
         if receipt.cancelled():
             return
         error = receipt.exception()
@@ -361,7 +364,7 @@ async def _check_files(sources: list[Path], given: Input) -> None:
     """Parse all CSV and JSON files once, so that an invalid row raises CommandError before anything is sent. Pipes can
     be read only once, and are checked as they are sent."""
     if given.form != "text":
-        async for _ in _rows(_regular_files(sources), given, quiet=True):
+        async for _ in _read_rows(_regular_files(sources), given, quiet=True):
             pass
 
 
@@ -369,10 +372,10 @@ def _regular_files(sources: list[Path]) -> list[Path]:
     return [source for source in sources if source != line_reader.STDIN and source.is_file()]
 
 
-async def _rows(sources: list[Path], given: Input, *, quiet: bool = False) -> AsyncIterator[list[Row]]:
+async def _read_rows(sources: list[Path], given: Input, *, quiet: bool = False) -> AsyncIterator[list[Row]]:
     """Yield the records of files in chunks. An invalid line raises CommandError after the earlier rows are yielded."""
     for source in sources:
-        parser = given.parser(line_reader.noting(source, quiet=quiet))
+        parser = given.parser(line_reader.notice_printer(source, quiet=quiet))
         number = 0
         async for chunk in line_reader.read_lines([source], given.reading, quiet=quiet):
             rows: list[Row] = []
@@ -382,9 +385,9 @@ async def _rows(sources: list[Path], given: Input, *, quiet: bool = False) -> As
                     rows += parser.take(line)
             except RowError as error:
                 yield rows
-                raise line_reader.faulty(source, error, number) from None
+                raise line_reader.report_row_errors(source, error, number) from None
             yield rows
         try:
             yield parser.end()
         except RowError as error:
-            raise line_reader.faulty(source, error) from None
+            raise line_reader.report_row_errors(source, error) from None

@@ -9,13 +9,13 @@ from typing import Annotated
 import typer
 
 from raftmq.cli import output
-from raftmq.cli.command_runner import edge
+from raftmq.cli.command_runner import exit_on_error
 from raftmq.cli.exit_codes import CommandError, ExitCode
 
 DESCRIPTOR_SET = "raftmq.binpb"
 
 
-@edge()
+@exit_on_error()
 def protos(
     directory: Annotated[
         Path, typer.Argument(metavar="DIRECTORY", help="The directory to write the .proto files to.")
@@ -37,5 +37,5 @@ def protos(
     for path, content in files.items():
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_bytes(content)
-    output.say(f"wrote {len(sources)} .proto files to {directory / 'raftmq' / 'v1'}")
-    output.say(f"wrote the descriptor set to {directory / DESCRIPTOR_SET}")
+    output.print_text(f"wrote {len(sources)} .proto files to {directory / 'raftmq' / 'v1'}")
+    output.print_text(f"wrote the descriptor set to {directory / DESCRIPTOR_SET}")

@@ -17,8 +17,8 @@ from raftmq.cli.commands.exchange import ExchangeArgument, RoutingKeyOption
 from raftmq.cli.commands.produce import AcksName, AcksOption
 from raftmq.cli.duration_options import duration_option
 from raftmq.cli.input import line_reader, options
-from raftmq.cli.input.line_splitter import ReadOptions, bytes_of
-from raftmq.cli.input.record_parser import separator_of, split
+from raftmq.cli.input.line_splitter import ReadOptions, argument_bytes
+from raftmq.cli.input.record_parser import parse_separator, split
 from raftmq.cli.offset_options import OffsetRanges
 from raftmq.client import Acks, Client, NewRecord, Published
 
@@ -57,11 +57,11 @@ async def publish(
     each. The command stops at the first rejection. With --deliver-at, the summary lists each record's offset for 'queue
     cancel'.
     """
-    sender = _Sender(name, routing_key, extras.parsed(), mandatory, Acks[acks.name], message_id)
-    reading = options.reading_of(encoding, exact=exact)
+    sender = _Sender(name, routing_key, extras.parse(), mandatory, Acks[acks.name], message_id)
+    reading = options.build_read_options(encoding, exact=exact)
     try:
         async with target.client(RetryNotifier(f"a topic bound to {name}")) as client:
-            await sender.send_all(client, files or [line_reader.STDIN], reading, separator_of(key_separator))
+            await sender.send_all(client, files or [line_reader.STDIN], reading, parse_separator(key_separator))
     finally:
         sender.report(as_json)
 
@@ -85,7 +85,7 @@ class _Sender:
     async def send_all(self, client: Client, sources: list[Path], reading: ReadOptions, separator: bytes) -> None:
         """Publish all lines in batches. If a topic rejects a batch, raise its error before the next batch is sent."""
         number = 0
-        async for group in _groups(sources, reading, steady=bool(self.message_id)):
+        async for group in _batch_lines(sources, reading, steady=bool(self.message_id)):
             number += 1
             await self._send(client, [self._record(line, separator, client.time_ms()) for line in group], number)
 
@@ -125,7 +125,7 @@ class _Sender:
         if as_json:
             document = {"sent": self.sent, "unroutable": self.unroutable, "topics": topics}
             document["refused_by"] = sorted(self.refused_by)
-            scheduled = {"scheduled": self.scheduled.document()} if self.extras.deliver_at else {}
+            scheduled = {"scheduled": self.scheduled.to_json()} if self.extras.deliver_at else {}
             output.show_json(document | scheduled)
             return
         for topic, count in topics.items():
@@ -133,14 +133,14 @@ class _Sender:
                 f"partition {partition}{self.scheduled.describe(topic, partition)}"
                 for partition in self.scheduled.partitions(topic)
             )
-            output.notice(
+            output.print_notice(
                 f"{output.plural(count, 'record')} acknowledged by topic {topic}{': ' if offsets else ''}{offsets}"
             )
         if self.unroutable:
-            output.notice(f"{output.plural(self.unroutable, 'record')} reached no topic")
+            output.print_notice(f"{output.plural(self.unroutable, 'record')} reached no topic")
 
 
-async def _groups(sources: list[Path], reading: ReadOptions, *, steady: bool) -> AsyncIterator[list[bytes]]:
+async def _batch_lines(sources: list[Path], reading: ReadOptions, *, steady: bool) -> AsyncIterator[list[bytes]]:
     """Yield batches of at most 500 lines and 256 KiB. A longer line gets a batch of its own.
 
     With `steady`, the batches depend only on the lines, because a second run with the same message id must form the
@@ -201,11 +201,11 @@ async def request(
         )
     async with target.client() as client, client.requester(reply_to) as requester:
         reply = await requester.request(
-            bytes_of(value),
+            argument_bytes(value),
             topic="" if by_exchange else name,
             exchange=name if by_exchange else "",
             routing_key=routing_key,
-            key=bytes_of(key) or None,
+            key=argument_bytes(key) or None,
             timeout_ms=timeout_ms,
         )
     sys.stdout.buffer.write((reply.value or b"") + b"\n")

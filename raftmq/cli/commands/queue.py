@@ -11,7 +11,7 @@ from typing import Annotated, Any
 import typer
 
 from raftmq.cli import output
-from raftmq.cli.amqp_formatting import declaration_field, declared_as, in_words, topic_of
+from raftmq.cli.amqp_formatting import amqp_declaration, declaration_field, format_declaration, topic_of
 from raftmq.cli.command_runner import (
     GroupArgument,
     JsonOption,
@@ -23,7 +23,7 @@ from raftmq.cli.command_runner import (
     client_command,
     confirm,
 )
-from raftmq.cli.commands.apply import offer
+from raftmq.cli.commands.apply import save_plan
 from raftmq.cli.commands.queue_messages import (
     PartitionOption,
     ack,
@@ -40,9 +40,9 @@ from raftmq.cli.commands.queue_move_back import move_back
 from raftmq.cli.commands.queue_push import push
 from raftmq.cli.duration_options import duration_option
 from raftmq.cli.exit_codes import CommandError, ExitCode
-from raftmq.cli.offset_options import check_reached, now_of, start_of
-from raftmq.cli.setting_options import SettingsArgument, changes_of, show_settings
-from raftmq.cli.time_options import moment, time_option
+from raftmq.cli.offset_options import check_reached, cluster_time, start_of
+from raftmq.cli.setting_options import SettingsArgument, parse_changes, show_settings
+from raftmq.cli.time_options import format_timestamp, time_option
 from raftmq.client.queue_admin import QueueCounts, QueueGroupDescription, QueueSettings
 from raftmq.client.temporary_queues import TemporaryQueue
 from raftmq.errors import RaftmqError, UnknownTopic
@@ -77,7 +77,7 @@ async def create(
 
     The consumers of one group share the topic's messages, and each group receives every message.
     """
-    changes: dict[str, Any] = changes_of(QUEUE_GROUP_SETTINGS, settings or ())
+    changes: dict[str, Any] = parse_changes(QUEUE_GROUP_SETTINGS, settings or ())
     async with target.client() as client:
         try:
             existing_groups = [
@@ -87,7 +87,7 @@ async def create(
         except UnknownTopic:
             existing_groups = []
             await client.admin.create_topic(name, retention_ms=0, exist_ok=True)
-            output.notice(f"created topic {name}")
+            output.print_notice(f"created topic {name}")
         if existing_groups and not exist_ok:
             raise CommandError(
                 f"queue group {group} of topic {name} already exists",
@@ -125,7 +125,7 @@ async def set_group(
     as_json: JsonOption = False,
 ) -> None:
     """Create or alter a queue group. Omitted settings stay unchanged, or get their defaults in a new group."""
-    changes: dict[str, Any] = changes_of(QUEUE_GROUP_SETTINGS, settings or ())
+    changes: dict[str, Any] = parse_changes(QUEUE_GROUP_SETTINGS, settings or ())
     async with target.client() as client:
         existing_groups = [candidate for candidate in await client.queues.list_groups(name) if candidate.group == group]
         present = existing_groups[0].settings if existing_groups else QueueSettings()
@@ -134,8 +134,8 @@ async def set_group(
             name, group, replace(present, **changes), expected_version=version, validate_only=dry_run
         )
         if dry_run:
-            change = {"topic": name, "group": group, "settings": QUEUE_GROUP_SETTINGS.words(changes)}
-            await offer(client, **{"alter_queue_group" if existing_groups else "create_queue_group": change})
+            change = {"topic": name, "group": group, "settings": QUEUE_GROUP_SETTINGS.format_assignments(changes)}
+            await save_plan(client, **{"alter_queue_group" if existing_groups else "create_queue_group": change})
     verb = "would be" if dry_run else "is now"
     message = f"group {group} of topic {name} {verb} at version {altered.version}"
     output.show_result(asdict(altered), message, as_json=as_json)
@@ -144,7 +144,7 @@ async def set_group(
 
 def _warn_of_retention(name: str, changes: dict[str, Any]) -> None:
     if changes.get("retention") == "delete_on_ack":
-        output.notice(
+        output.print_notice(
             f"unless {name} is compacted, messages are removed once all its queue groups have acknowledged them, even "
             "if consumer groups have not read them; retention=all_groups waits for those, too"
         )
@@ -173,7 +173,7 @@ async def show_group_settings(
         raise typer.BadParameter("specify a queue group as well as the topic")
     present = None
     if name:
-        async with target.look_up() as client:
+        async with target.lookup_client() as client:
             present = (await client.queues.describe_group(name, group))[0].settings
     show_settings(QUEUE_GROUP_SETTINGS, present, as_json=as_json)
 
@@ -188,26 +188,28 @@ async def list_groups(
     as_json: JsonOption = False,
 ) -> None:
     """List queue groups. For queues that AMQP clients declared, also show the declared name and arguments."""
-    async with target.look_up() as client:
+    async with target.lookup_client() as client:
         groups = await client.queues.list_groups(name)
         topics = await client.admin.list_topics() if any(candidate.group == GROUP for candidate in groups) else ()
     labels = {(topic.name, GROUP): topic.amqp_settings for topic in topics}
 
-    def declared(group: QueueGroupDescription) -> Declaration | None:
+    def declaration_of(group: QueueGroupDescription) -> Declaration | None:
         return from_label(labels.get((group.topic, group.group), ""))
 
     def row(group: QueueGroupDescription) -> tuple[object, ...]:
         cells = group.topic, group.group, group.version, "yes" if group.settings.paused else "no"
-        return (*cells, "" if (declaration := declared(group)) is None else in_words(declaration))[: len(columns)]
+        return (*cells, "" if (declaration := declaration_of(group)) is None else format_declaration(declaration))[
+            : len(columns)
+        ]
 
-    columns = ["topic", "group", "#version", "paused", *["declared as"] * any(map(declared, groups))]
+    columns = ["topic", "group", "#version", "paused", *["declared as"] * any(map(declaration_of, groups))]
     output.show_list(
         groups,
         columns,
         row,
         as_json=as_json,
         nothing="no queue groups",
-        document=lambda group: asdict(group) | declaration_field(declared(group)),
+        document=lambda group: asdict(group) | declaration_field(declaration_of(group)),
     )
 
 
@@ -222,7 +224,7 @@ async def temporary(
     as_json: JsonOption = False,
 ) -> None:
     """List the temporary AMQP queues in the nodes' memory, starting with the longest."""
-    async with target.look_up() as client:
+    async with target.lookup_client() as client:
         listing = await client.queues.list_temporary(text)
 
     def row(queue: TemporaryQueue) -> tuple[object, ...]:
@@ -238,9 +240,9 @@ async def temporary(
     columns = ["queue", "#node", "#ready", "#bytes", "#consumers", "ends with"]
     output.show_list(listing.queues, columns, row, as_json=as_json, nothing="no temporary queues")
     if listing.total > len(listing.queues):
-        output.notice(f"{listing.total - len(listing.queues):,} more are not shown")
+        output.print_notice(f"{listing.total - len(listing.queues):,} more are not shown")
     if listing.silent_nodes:
-        output.notice(f"no answer from node {', '.join(map(str, listing.silent_nodes))}")
+        output.print_notice(f"no answer from node {', '.join(map(str, listing.silent_nodes))}")
 
 
 @app.command()
@@ -259,8 +261,8 @@ async def describe(target: Target, name: TopicArgument, group: GroupArgument, as
     dropped   done, because they were rejected or failed too often
     """
     name = topic_of(name, group)
-    async with target.look_up() as client:
-        declared = await declared_as(client, name, group)
+    async with target.lookup_client() as client:
+        declared = await amqp_declaration(client, name, group)
         if declared is not None and declared.is_stream:
             raise CommandError(
                 f"{name} is a stream, which has no queue group: each consumer keeps its own position",
@@ -280,20 +282,22 @@ async def describe(target: Target, name: TopicArgument, group: GroupArgument, as
     if described.settings.breaker_failures:
         headings.append("breaker")
         for row, partition in zip(rows, counts, strict=False):
-            row.append(_breaker(partition))
+            row.append(_format_breaker(partition))
         rows[-1].append("")
     output.show(output.table(f"{name} for {group}", headings, rows))
     if described.settings.paused:
-        output.say(f"paused: no messages are delivered until you run 'raftmq queue resume {name} {quote(group)}'")
+        output.print_text(
+            f"paused: no messages are delivered until you run 'raftmq queue resume {name} {quote(group)}'"
+        )
     if declared is not None:
-        output.say(f"declared as {in_words(declared)}")
+        output.print_text(f"declared as {format_declaration(declared)}")
     if policies := " and ".join(filter(None, (described.policy, described.operator_policy))):
         own_settings = asdict(described.settings)
         effective = asdict(described.effective_settings or described.settings)
-        changes = QUEUE_GROUP_SETTINGS.words(
+        changes = QUEUE_GROUP_SETTINGS.format_assignments(
             {key: value for key, value in effective.items() if value != own_settings[key]}
         )
-        output.say(f"policy {policies} applies{': ' if changes else ''}{' '.join(changes)}")
+        output.print_text(f"policy {policies} applies{': ' if changes else ''}{' '.join(changes)}")
 
 
 @app.command()
@@ -306,7 +310,7 @@ def delete(target: Target, name: TopicArgument, group: GroupArgument, yes: YesOp
     async def work() -> None:
         async with target.client() as client:
             await client.queues.delete_group(name, group)
-        output.say(f"deleted group {group} of topic {name}")
+        output.print_text(f"deleted group {group} of topic {name}")
 
     return work()
 
@@ -390,7 +394,7 @@ async def redrive(
     for text, option in ((parked_after, "--parked-after"), (parked_before, "--parked-before")):
         time_option(text, option)  # validate the time before contacting the cluster
     async with target.client() as client:
-        now = now_of(client)
+        now = cluster_time(client)
         after = time_option(parked_after, "", now=now)
         before = time_option(parked_before, "", now=now)
         results = await client.queues.redrive(
@@ -408,7 +412,7 @@ async def redrive(
             timeout_ms=timeout_ms,
         )
         if dry_run and not rate_per_s:  # a plan has no rate limit
-            await offer(
+            await save_plan(
                 client, redrive=dead_letters.change(name, group, maximum, parked_after=after, parked_before=before)
             )
     columns = ("partition", "matched", "redriven", "looping", "remaining")
@@ -452,7 +456,7 @@ def drop(
                 dry_run=dry_run,
             )
             if dry_run:
-                await offer(client, drop=dead_letters.change(name, group, maximum))
+                await save_plan(client, drop=dead_letters.change(name, group, maximum))
         rows = [(result.partition, result.matched, result.dropped) for result in results]
         _show_counts(("partition", "matched", "dropped"), rows, as_json=as_json)
         _raise_first(result.error for result in results)
@@ -526,7 +530,7 @@ def seek(
 
     async def work() -> None:
         async with target.client() as client:
-            wanted = start_of(position, now_of(client))
+            wanted = start_of(position, cluster_time(client))
             await check_reached(client, name, wanted, partition, "the position")
             sought = await client.queues.seek(name, group, wanted, partitions=partition or [])
         _show_counts(("partition", "offset"), list(sought.items()), as_json=as_json)
@@ -540,7 +544,7 @@ async def pause(target: Target, name: TopicArgument, group: GroupArgument) -> No
     """Stop delivering messages to a queue group's consumers. Producers can still send."""
     async with target.client() as client:
         await client.queues.alter_group(name, group, paused=True)
-    output.say(f"paused group {group} of topic {name}")
+    output.print_text(f"paused group {group} of topic {name}")
 
 
 @app.command()
@@ -557,11 +561,11 @@ async def resume(target: Target, name: TopicArgument, group: GroupArgument, part
         )
         if paused and partition is None:
             await client.queues.alter_group(name, group, paused=False)
-            output.say(f"resumed group {group} of topic {name}")
+            output.print_text(f"resumed group {group} of topic {name}")
         await client.queues.resume(name, group, partitions=[] if partition is None else [partition])
     if not paused:
         where = "every partition" if partition is None else f"partition {partition}"
-        output.say(f"group {group} of topic {name} is not paused, and its circuit breaker is closed in {where}")
+        output.print_text(f"group {group} of topic {name} is not paused, and its circuit breaker is closed in {where}")
     elif partition is not None:
         raise CommandError(
             f"queue group {group} is still paused, because partition {partition} cannot be resumed on its own",
@@ -592,7 +596,7 @@ async def cancel(
     async with target.client() as client:
         cancelled, too_late = await client.queues.cancel_scheduled(name, partition, offset, group=group)
     for group_name in cancelled:
-        output.say(f"cancelled for {group_name}")
+        output.print_text(f"cancelled for {group_name}")
     if too_late:
         raise CommandError(
             "the record is already due or is not scheduled, so it is too late to cancel the delivery for these queue "
@@ -609,7 +613,7 @@ async def cancel(
         )
 
 
-def _breaker(counts: QueueCounts) -> str:
+def _format_breaker(counts: QueueCounts) -> str:
     if counts.breaker_open_until_ms is not None:
-        return f"open until {moment(counts.breaker_open_until_ms)}"
+        return f"open until {format_timestamp(counts.breaker_open_until_ms)}"
     return "half-open" if counts.breaker_trying else "closed"

@@ -18,7 +18,7 @@ from typing import Annotated, Literal
 import typer
 
 from raftmq.cli import output
-from raftmq.cli.amqp_formatting import envelope_field, envelope_in, topic_of
+from raftmq.cli.amqp_formatting import envelope_field, parse_envelope, topic_of
 from raftmq.cli.command_runner import (
     LOOK_UP_S,
     GroupArgument,
@@ -31,8 +31,8 @@ from raftmq.cli.command_runner import (
 from raftmq.cli.commands.consume import bytes_field, json_line
 from raftmq.cli.duration_options import duration_option
 from raftmq.cli.exit_codes import CommandError, ExitCode
-from raftmq.cli.input.line_splitter import bytes_of
-from raftmq.cli.time_options import moment
+from raftmq.cli.input.line_splitter import argument_bytes
+from raftmq.cli.time_options import format_timestamp
 from raftmq.client import Client
 from raftmq.client.publishing import REPLY_TO, header
 from raftmq.client.queue import QueueMessage, QueueWorker
@@ -100,13 +100,13 @@ async def receive(
         client.queue(name, group, prefetch=1, lease_ms=lease_ms, partitions=partitions, worker=worker) as queue,
     ):
         while taken < maximum and (message := await next_message(queue, wait_ms)) is not None:
-            sys.stdout.buffer.write(_line(message, as_json, with_token=then == "hold"))
+            sys.stdout.buffer.write(_format_message(message, as_json, with_token=then == "hold"))
             sys.stdout.buffer.flush()
             taken += 1
             await _settle(message, then)
     if not taken:
-        async with target.look_up() as client:
-            output.notice(await why_nothing_comes(client, name, group))
+        async with target.lookup_client() as client:
+            output.print_notice(await explain_empty_receive(client, name, group))
 
 
 async def next_message(queue: QueueWorker, wait_ms: int) -> QueueMessage | None:
@@ -132,7 +132,7 @@ async def _settle(message: QueueMessage, then: Then) -> None:
             message.settled()
 
 
-async def why_nothing_comes(client: Client, topic: str, group: str) -> str:
+async def explain_empty_receive(client: Client, topic: str, group: str) -> str:
     """Explain why no message was delivered, for example because the queue group is paused."""
     described, counts = await client.queues.describe_group(topic, group)
     if described.settings.paused:
@@ -164,7 +164,7 @@ class LeasedMessages:
         ),
     ]
 
-    def decoded(self) -> list[bytes]:
+    def decode_tokens(self) -> list[bytes]:
         try:
             return [base64.b64decode(token, validate=True) for token in self.tokens]
         except ValueError:  # the token is not valid base64 or ASCII
@@ -185,8 +185,8 @@ class LeasedMessages:
         """Acknowledge, release, retry or dead-letter the messages, and report any duplicates among the deduplication
         `keys`.
         """
-        tokens = self.decoded()
-        processed = [bytes_of(key) for key in keys]
+        tokens = self.decode_tokens()
+        processed = [argument_bytes(key) for key in keys]
         async with target.client() as client:
             settled = await client.queues.settle(
                 self.name,
@@ -199,10 +199,10 @@ class LeasedMessages:
                 processed_keys=processed,
             )
         if settled.at_end:
-            output.notice(f"{len(settled.at_end)} reached the delivery limit, and are dead-lettered or dropped")
+            output.print_notice(f"{len(settled.at_end)} reached the delivery limit, and are dead-lettered or dropped")
         if settled.already_processed:
             before = ", ".join(keys[position] for position in settled.already_processed)
-            output.notice(f"already processed as duplicates: {before}")
+            output.print_notice(f"already processed as duplicates: {before}")
         self.check(settled)
 
     def check(self, settled: SettledTokens) -> None:
@@ -210,7 +210,7 @@ class LeasedMessages:
         are any.
         """
         for position, error in sorted(settled.refused.items()):
-            output.complain(f"{self.tokens[position]}: {error.reason}: {error}")
+            output.print_error(f"{self.tokens[position]}: {error.reason}: {error}")
         if settled.refused:
             raise CommandError(
                 f"the request failed for {len(settled.refused)} of {len(self.tokens)} messages", code=ExitCode.FAILED
@@ -302,12 +302,12 @@ async def extend(
     """Extend the leases (visibility timeouts) of received messages."""
     if lease_ms is not None and lease_ms < LEASE_MS_MIN and not alone:
         raise typer.BadParameter(f"must be at least {LEASE_MS_MIN}ms without --alone", param_hint="--lease")
-    tokens = held.decoded()
+    tokens = held.decode_tokens()
     async with target.client() as client:
         held.check(await client.queues.extend(held.name, held.group, tokens, lease_ms, alone=alone))
 
 
-def _line(message: QueueMessage, as_json: bool, *, with_token: bool) -> bytes:
+def _format_message(message: QueueMessage, as_json: bool, *, with_token: bool) -> bytes:
     token = {"token": base64.b64encode(message.token).decode()} if with_token else {}
     if not as_json:
         return "".join(f"{text} " for text in token.values()).encode() + (message.value or b"") + b"\n"
@@ -351,9 +351,9 @@ async def peek(
             peeked += messages
             more += [] if next_offset is None else [f"--partition {number} --offset {next_offset}"]
     if more:
-        output.notice(f"there are more: {', '.join(more)}")
+        output.print_notice(f"there are more: {', '.join(more)}")
     columns = [*_COLUMNS, *_COLUMNS_OF[state]]
-    if any(envelope_in(item.headers) for item in peeked):
+    if any(parse_envelope(item.headers) for item in peeked):
         at = columns.index("key")
         columns[at : at + 1] = ["key"] * any(item.key is not None for item in peeked) + ["exchange", "routing key"]
     output.show_list(
@@ -362,7 +362,7 @@ async def peek(
         lambda item: [_cell(item, column) for column in columns],
         as_json=as_json,
         nothing=f"no messages are {state}",
-        document=_peeked_document,
+        document=_peeked_to_json,
     )
 
 
@@ -379,7 +379,7 @@ async def _peek(
     return peeked, next_offset
 
 
-def _peeked_document(message: PeekedMessage) -> dict[str, object]:
+def _peeked_to_json(message: PeekedMessage) -> dict[str, object]:
     document = asdict(message)
     headers = [{"name": name, **bytes_field("value", value)} for name, value in message.headers]
     del document["key"], document["value"]
@@ -404,7 +404,7 @@ def _cell(message: PeekedMessage, column: str) -> object:
             text = "" if data is None else data[: 4 * TEXT_SHOWN + 4].decode(errors="replace")
             return text if len(text) <= TEXT_SHOWN else f"{text[: TEXT_SHOWN - 3]}..."
         case "exchange" | "routing key" as field:
-            envelope = envelope_in(message.headers)
+            envelope = parse_envelope(message.headers)
             if envelope is None:
                 return ""
             if field == "exchange":
@@ -413,7 +413,7 @@ def _cell(message: PeekedMessage, column: str) -> object:
         case "waits":
             return "behind its key" if message.waiting else ""
         case "since":
-            return "" if message.parked_at_ms is None else moment(message.parked_at_ms)
+            return "" if message.parked_at_ms is None else format_timestamp(message.parked_at_ms)
         case "seconds left":
             return "" if message.remaining_ms is None else f"{message.remaining_ms / 1000:.1f}"
         case field:
@@ -482,7 +482,7 @@ async def pipe(
                 ended[await command_pipe.to_its_end(message)] += 1
     before = ended["processed before"]
     repeated = f"; {before} of them were duplicates of messages that were already processed" if before else ""
-    output.notice(f"{ended['done'] + before} messages done{repeated}")
+    output.print_notice(f"{ended['done'] + before} messages done{repeated}")
     if failed := ended["failed"]:
         raise CommandError(
             f"the command failed {failed} times; those messages are retried until they reach the queue's attempt limit",
@@ -522,7 +522,7 @@ class CommandPipe:
             is_ending.set()
             # The event loop prints this, not this task: the next Ctrl-C would be raised into the task.
             waits = f"waiting for {self.words[0]} to exit; interrupt again to stop waiting"
-            asyncio.get_running_loop().call_soon(output.notice, waits)
+            asyncio.get_running_loop().call_soon(output.print_notice, waits)
             await step
             raise
 
@@ -574,10 +574,10 @@ async def processed(
     Exits with code 1 if any key is unknown or has been forgotten.
     """
     async with target.client() as client:
-        entries = await client.queues.find_processed(name, group, [bytes_of(key) for key in keys])
+        entries = await client.queues.find_processed(name, group, [argument_bytes(key) for key in keys])
     processed_keys = [entry.key.decode(errors="surrogateescape") for entry in entries]
     if as_json:
-        output.show_json([_processed_document(entry) for entry in entries])
+        output.show_json([_processed_to_json(entry) for entry in entries])
     elif entries:
         rows = (
             (key, entry.partition, entry.offset, datetime.fromtimestamp(entry.processed_at_ms / 1000, UTC))
@@ -588,7 +588,7 @@ async def processed(
         raise CommandError(f"these keys are not recorded as processed: {', '.join(missing)}", code=ExitCode.FAILED)
 
 
-def _processed_document(entry: ProcessedKey) -> dict[str, object]:
+def _processed_to_json(entry: ProcessedKey) -> dict[str, object]:
     document = asdict(entry)
     del document["key"]
     return {**bytes_field("key", entry.key), **document}

@@ -52,6 +52,6 @@ async def move_back(
         result = await client.queues.move_back(topic, group, max_messages=limit or 0, allow_duplicates=allow_duplicates)
     output.show_result(asdict(result), f"moved {output.plural(result.moved, 'message')} back", as_json=as_json)
     if result.skipped:
-        output.notice(f"left {output.plural(result.skipped, 'message')} whose origin is unknown")
+        output.print_notice(f"left {output.plural(result.skipped, 'message')} whose origin is unknown")
     if not result.is_complete:
-        output.notice("more messages remain: run the command again")
+        output.print_notice("more messages remain: run the command again")

@@ -87,7 +87,7 @@ async def push(
     """
     # The other commands start faster without the HTTP client.
     from raftmq.cli.push.endpoint import Endpoint, origin_of, proxy_for
-    from raftmq.cli.push.group_check import check_group, missing_group
+    from raftmq.cli.push.group_check import check_group, missing_group_error
     from raftmq.cli.push.signing import AuthorizationFile, SigningSecrets, is_media_type
     from raftmq.cli.push.worker import Pusher, RateLimitedLog
 
@@ -118,12 +118,12 @@ async def push(
     logging.getLogger("raftmq").addHandler(RateLimitedLog())
     async with target.client(RetryNotifier(name, reads=True)) as client, endpoint:
         await check_group(client, topic, group, creates=not no_create)
-        output.notice(f"delivering the messages of {name}, group {group}, to {route}")
+        output.print_notice(f"delivering the messages of {name}, group {group}, to {route}")
         pusher = Pusher(client, topic, group, endpoint, secrets, content_type, authorization)
         try:
             await pusher.run_until_gone(concurrency)
         except UnknownQueueGroup:
-            raise missing_group(topic, group) from None
+            raise missing_group_error(topic, group) from None
     raise CommandError(
         f"{origin} responded with 410 Gone, which asks for no further deliveries",
         hint="the undelivered messages stay in the queue",

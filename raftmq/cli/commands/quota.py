@@ -48,19 +48,19 @@ async def set_quota(
         present = {quota.client_id: quota for quota in await connected.admin.list_quotas()}.get(client or "")
         limits = {name: getattr(present, name, 0) if value is None else value for name, value in wanted.items()}
         await connected.admin.set_quota(client or "", **limits)
-    output.say(f"set the quota of {_who(client)}")
+    output.print_text(f"set the quota of {_client_label(client)}")
 
 
 @app.command("list")
 @client_command
 async def list_quotas(target: Target, as_json: JsonOption = False) -> None:
     """List all quotas."""
-    async with target.look_up() as connected:
+    async with target.lookup_client() as connected:
         quotas = await connected.admin.list_quotas()
 
     def row(quota: QuotaDescription) -> tuple[str, ...]:
         limits = quota.produce_bytes_per_s, quota.fetch_bytes_per_s, quota.requests_per_s
-        return _who(quota.client_id), *(f"{limit:,}" if limit else "-" for limit in limits)
+        return _client_label(quota.client_id), *(f"{limit:,}" if limit else "-" for limit in limits)
 
     columns = ("client", "#produce bytes/s", "#fetch bytes/s", "#requests/s")
     output.show_list(quotas, columns, row, as_json=as_json, nothing="no quotas: clients are not limited")
@@ -72,8 +72,8 @@ async def delete(target: Target, client: ClientArgument = None) -> None:
     """Delete a client's quota, so that the default quota applies to it."""
     async with target.client() as connected:
         await connected.admin.delete_quota(client or "")
-    output.say(f"deleted the quota of {_who(client)}")
+    output.print_text(f"deleted the quota of {_client_label(client)}")
 
 
-def _who(client_id: str | None) -> str:
+def _client_label(client_id: str | None) -> str:
     return client_id or "everybody else"

@@ -25,12 +25,12 @@ from raftmq.cli.backup_location import (
     command_errors,
     is_bucket,
 )
-from raftmq.cli.backup_report import lost_lines, missing_lines, transaction_lines, transactions_document, when
-from raftmq.cli.command_runner import DEFAULT_CONFIG, ConfigOption, JsonOption, edge, run
+from raftmq.cli.backup_report import format_time, lost_lines, missing_lines, transaction_lines, transactions_to_json
+from raftmq.cli.command_runner import DEFAULT_CONFIG, ConfigOption, JsonOption, exit_on_error, run
 from raftmq.cli.commands.backup_bucket import show_points
 from raftmq.cli.commands.restore_selection import ExceptOption, OnlyOption, TopicSelection
 from raftmq.cli.exit_codes import CommandError, ExitCode
-from raftmq.cli.time_options import span
+from raftmq.cli.time_options import format_duration
 from raftmq.common.ids import NodeId
 from raftmq.config import ClusterConfig, load
 from raftmq.core.records.state_machine import TopicKind
@@ -42,7 +42,7 @@ if TYPE_CHECKING:
     from raftmq.node.backup.restore_writer import RestoredNode
 
 
-@edge()
+@exit_on_error()
 def restore(
     backup: BackupArgument,
     at: AtOption = None,
@@ -110,12 +110,12 @@ def restore(
             restore_node,
         )
 
-        nodes = _nodes(cluster, node)
+        nodes = _local_process_ids(cluster, node)
         if restore_id:
             check_restore_id(restore_id, datetime.now(UTC))
         for node_id in nodes:
             check_vacant(cluster.node(node_id).data_directory)
-        local = stack.enter_context(location.opened(selection))
+        local = stack.enter_context(location.open_directory(selection))
         status = stack.enter_context(output.notices.status(escape(f"reading {local}")))
         opened = _open(local, selection)
         used_id = restore_id or new_restore_id()
@@ -132,10 +132,12 @@ def restore(
 
             done.append(restore_node(opened, plan, node_id, cluster.node(node_id).data_directory, progress))
     if as_json:
-        output.show_json(_document(opened, plan, used_id, done) | ({"point": local.point.id} if local.point else {}))
+        output.show_json(
+            _restore_to_json(opened, plan, used_id, done) | ({"point": local.point.id} if local.point else {})
+        )
     else:
         for line in transaction_lines(plan.transactions):
-            output.notice(line)
+            output.print_notice(line)
         _show(opened, done)
         if not restore_id:
             _show_other_nodes(cluster, used_id, done, local, key_file, selection)
@@ -163,24 +165,24 @@ def _repair_tier(cluster: ClusterConfig, location: BackupLocation, selection: To
         with command_errors():
             async for gap in repair(backup, store):
                 repairs.append(gap)
-                output.notice(
+                output.print_notice(
                     f"offsets {gap.first_offset} to {gap.next_offset - 1} of partition {gap.partition} of {gap.topic}: "
                     + ("stored again" if gap.is_stored else "the backup lacks them too")
                 )
 
-    with command_errors(), location.opened(selection) as local:
+    with command_errors(), location.open_directory(selection) as local:
         backup = _open(local, selection)
         run(lambda: work(backup))
     stored = sum(gap.is_stored for gap in repairs)
     if as_json:
-        output.show_json({**local.document(), "objects": [asdict(gap) for gap in repairs]})
+        output.show_json({**local.to_json(), "objects": [asdict(gap) for gap in repairs]})
     else:
         output.console.print(f"stored {output.plural(stored, 'object')} again", markup=False)
     if stored < len(repairs):
         raise CommandError("some objects are still lost", hint="try an earlier backup or restore point")
 
 
-def _nodes(cluster: ClusterConfig, node: int | None) -> list[NodeId]:
+def _local_process_ids(cluster: ClusterConfig, node: int | None) -> list[NodeId]:
     """Return the ids of all broker processes to restore on this host. Raises ConfigError or CommandError."""
     if node is not None:
         host = cluster.host(node)
@@ -202,17 +204,17 @@ def _show(backup: Backup, done: list[RestoredNode]) -> None:
             soft_wrap=True,
         )
     for topic in backup.left_out:
-        output.notice(f"topic {topic.name} is skipped because it was created during the backup")
+        output.print_notice(f"topic {topic.name} is skipped because it was created during the backup")
     if backup.excluded:
-        output.notice(f"not restored: {', '.join(topic.name for topic in backup.excluded)}")
+        output.print_notice(f"not restored: {', '.join(topic.name for topic in backup.excluded)}")
     for line in missing_lines(backup.missing):
-        output.notice(f"{line}. Restored without records")
-    for line in (*lost_lines(_lost(backup)), *_retained(backup), *_expiring(backup)):
-        output.notice(line)
-    output.console.print(f"restored as of {when(backup.manifest.began_ms)}", markup=False)
+        output.print_notice(f"{line}. Restored without records")
+    for line in (*lost_lines(_lost_records(backup)), *_retention_notices(backup), *_message_ttl_notices(backup)):
+        output.print_notice(line)
+    output.console.print(f"restored as of {format_time(backup.manifest.began_ms)}", markup=False)
 
 
-def _retained(backup: Backup) -> Iterator[str]:
+def _retention_notices(backup: Backup) -> Iterator[str]:
     """Yield notices of how long topics with time-based retention keep their restored records."""
     topics: dict[int, list[str]] = {}
     for topic in sorted(
@@ -223,12 +225,12 @@ def _retained(backup: Backup) -> Iterator[str]:
     for age_ms, names in sorted(topics.items()):
         keeps = f"topic {names[0]} keeps" if len(names) == 1 else f"topics {', '.join(names)} keep"
         yield (
-            f"{keeps} the restored records for the retention period of {span(age_ms)}, counted from the "
+            f"{keeps} the restored records for the retention period of {format_duration(age_ms)}, counted from the "
             "cluster's first start; 'raftmq topic alter NAME retention=0' keeps them forever"
         )
 
 
-def _expiring(backup: Backup) -> Iterator[str]:
+def _message_ttl_notices(backup: Backup) -> Iterator[str]:
     """Yield notices of how long queues with a message TTL keep their restored messages."""
     image = backup.metadata.image
     topics = dict[int, list[str]]()
@@ -238,12 +240,12 @@ def _expiring(backup: Backup) -> Iterator[str]:
     for ttl_ms, names in sorted(topics.items()):
         listed = ", ".join(sorted(names))
         yield (
-            f"the restored messages in the queues of {listed} expire after {span(ttl_ms)}, counted from the cluster's "
-            "first start"
+            f"the restored messages in the queues of {listed} expire after {format_duration(ttl_ms)}, counted from the "
+            f"cluster's first start"
         )
 
 
-def _lost(backup: Backup) -> list[LostRecords]:
+def _lost_records(backup: Backup) -> list[LostRecords]:
     return [lost for held in backup.partitions for lost in held.lost]
 
 
@@ -263,13 +265,13 @@ def _show_other_nodes(
         source += ["--point", local.point.id] if local.point else []
         source += ["--key-file", str(key_file)] if key_file else []
         source += selection.arguments
-        output.notice(
+        output.print_notice(
             f"on the hosts of the other nodes ({which}), run this within a day, with copies of the same backup and "
             f"cluster.yml:\n  raftmq restore {shlex.join(source)} --node {others[0]} --restore-id {restore_id}"
         )
 
 
-def _document(backup: Backup, plan: RestorePlan, restore_id: str, done: list[RestoredNode]) -> dict[str, object]:
+def _restore_to_json(backup: Backup, plan: RestorePlan, restore_id: str, done: list[RestoredNode]) -> dict[str, object]:
     return {
         "restore_id": restore_id,
         "backup_id": backup.manifest.backup_id,
@@ -278,7 +280,7 @@ def _document(backup: Backup, plan: RestorePlan, restore_id: str, done: list[Res
         "left_out": [topic.name for topic in backup.left_out],
         "missing": [asdict(missing) for missing in backup.missing],
         "excluded": [topic.name for topic in backup.excluded],
-        "lost": [asdict(lost) for lost in _lost(backup)],
-        **transactions_document(plan.transactions),
+        "lost": [asdict(lost) for lost in _lost_records(backup)],
+        **transactions_to_json(plan.transactions),
         "nodes": [asdict(restored) | {"directory": str(restored.directory)} for restored in done],
     }

@@ -49,7 +49,7 @@ def restore_lost(
         raise typer.BadParameter("it must not be below --first", param_hint="--last")
     selection = TopicSelection([topic], ())
     with command_errors(), ExitStack() as opening:  # A download has an event loop of its own, so it comes first.
-        local = opening.enter_context(BackupLocation(backup, at, point, key_file, scratch).opened(selection))
+        local = opening.enter_context(BackupLocation(backup, at, point, key_file, scratch).open_directory(selection))
         held = {
             (copy.topic.name, int(copy.partition.partition)): copy
             for copy in open_backup(local.directory, selection).partitions
@@ -62,7 +62,7 @@ def restore_lost(
         restored = 0
         entries = read_entries(local.directory, held[topic, partition])
         with command_errors(), opened:
-            async with target.during_outage() as client:
+            async with target.client_during_outage() as client:
                 for copies in newest_first(entries, range(first, last + 1), scratch):
                     restored += await client.cluster.restore_lost_records(topic, partition, copies)
         message = f"restored {output.plural(restored, 'record')} of {topic}/{partition}"

@@ -14,13 +14,13 @@ import typer
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeRemainingColumn
 
 from raftmq.cli import output
-from raftmq.cli.command_runner import JsonOption, edge
+from raftmq.cli.command_runner import JsonOption, exit_on_error
 from raftmq.cli.exit_codes import ExitCode
 from raftmq.testing.sim.seed_runner import Results, Summary, faults_of, run_batch, shrink, source_hash
 from raftmq.testing.sim.simulation import STORY_EVENTS, Result, run_seed
 
 
-@edge()
+@exit_on_error()
 def sim(
     seeds: Annotated[
         int,
@@ -72,7 +72,7 @@ def sim(
     recorded in the results file, and --resume continues from there.
     """
     if seed is not None:
-        _one(seed, trace=trace, shrunk=shrunk, as_json=as_json)
+        _run_one_seed(seed, trace=trace, shrunk=shrunk, as_json=as_json)
         return
     source = source_hash()
     file = Results(results, source)
@@ -88,7 +88,9 @@ def sim(
     else:
         _show(shown, recorded)
     if not is_whole:
-        output.notice(f"interrupted: {summary.seeds:,} of {len(chosen):,} seeds were run; use --resume to continue")
+        output.print_notice(
+            f"interrupted: {summary.seeds:,} of {len(chosen):,} seeds were run; use --resume to continue"
+        )
     if shown.failures:
         raise typer.Exit(ExitCode.FAILED)
     if not is_whole:
@@ -112,7 +114,7 @@ def _run(seeds: Sequence[int], jobs: int, summary: Summary, file: Results) -> bo
             file.add(result, seconds)
             progress.advance(task)
             if not result.passed:
-                output.notice(f"seed {result.seed}: {result.error}")
+                output.print_notice(f"seed {result.seed}: {result.error}")
             if interrupted():
                 break
     return summary.seeds == len(seeds)
@@ -154,9 +156,9 @@ def _show(summary: Summary, recorded: Summary) -> None:
     )
 
 
-def _one(seed: int, *, trace: bool, shrunk: bool, as_json: bool) -> None:
+def _run_one_seed(seed: int, *, trace: bool, shrunk: bool, as_json: bool) -> None:
     if shrunk:
-        plan, result = shrink(seed, lambda faults, runs: output.notice(f"{faults} faults left after {runs} runs"))
+        plan, result = shrink(seed, lambda faults, runs: output.print_notice(f"{faults} faults left after {runs} runs"))
         for fault in faults_of(plan):
             print(fault)
     else:
@@ -174,7 +176,7 @@ def _one(seed: int, *, trace: bool, shrunk: bool, as_json: bool) -> None:
 def _show_result(result: Result, *, everything: bool) -> None:
     events = len(result.trace) if everything else STORY_EVENTS
     if not result.passed:
-        print(result.story(events))
+        print(result.describe_failure(events))
         return
     for line in result.trace[-events:]:
         print(line)

@@ -23,11 +23,11 @@ from raftmq.cli.command_runner import (
     client_command,
     confirm,
 )
-from raftmq.cli.commands.apply import offer
+from raftmq.cli.commands.apply import save_plan
 from raftmq.cli.commands.cluster import take_snapshot
-from raftmq.cli.commands.cluster_operations import Mode, operate
+from raftmq.cli.commands.cluster_operations import Mode, run_operation
 from raftmq.cli.commands.consume import json_line
-from raftmq.cli.offset_options import check_reached, now_of, start_of
+from raftmq.cli.offset_options import check_reached, cluster_time, start_of
 from raftmq.cli.setting_options import show_settings, with_topic_settings
 from raftmq.client import Client
 from raftmq.client.admin import NewTopic
@@ -71,7 +71,7 @@ async def search(
     Each match is one JSON object per line, as in 'consume --json'. The search runs on the nodes, which send only
     the matches.
     """
-    async with target.look_up() as client:
+    async with target.lookup_client() as client:
         result = await client.monitoring.search_records(
             name,
             text,
@@ -84,7 +84,7 @@ async def search(
         sys.stdout.buffer.write(json_line(record))
     sys.stdout.flush()
     more = ", and there may be more" if result.is_partial else ""
-    output.notice(f"{output.plural(len(result.records), 'record')} of {result.searched:,} searched{more}")
+    output.print_notice(f"{output.plural(len(result.records), 'record')} of {result.searched:,} searched{more}")
 
 
 @app.command()
@@ -120,13 +120,13 @@ async def create(
         if "," in name:
             wanted = [NewTopic(topic_name, partitions, replicas, changes, groups) for topic_name in name.split(",")]
             topics = await client.admin.create_topics(wanted, exist_ok=exist_ok)
-            message = "\n".join(f"{done} {_summary(topic)}" for topic in topics)
+            message = "\n".join(f"{done} {_format_topic(topic)}" for topic in topics)
             output.show_result([asdict(topic) for topic in topics], message, as_json=as_json)
             return
         topic = await client.admin.create_topic(
             name, partitions=partitions, replication_factor=replicas, queue_groups=groups, exist_ok=exist_ok, **changes
         )
-    output.show_result(asdict(topic), f"{done} {_summary(topic)}", as_json=as_json)
+    output.show_result(asdict(topic), f"{done} {_format_topic(topic)}", as_json=as_json)
 
 
 @app.command()
@@ -172,10 +172,12 @@ async def alter(
         if changes or partitions is not None or if_version:
             raise typer.BadParameter("change the replication factor in a command of its own", param_hint="--replicas")
         if replicas == 1:
-            output.notice(f"warning: with one replica, the records of {name} are lost if that disk fails or is damaged")
+            output.print_notice(
+                f"warning: with one replica, the records of {name} are lost if that disk fails or is damaged"
+            )
         if not (yes or dry_run) and sys.stdin.isatty():
             await _confirm_fewer_replicas(target, name, replicas)
-        await operate(
+        await run_operation(
             target,
             Mode(dry_run, no_wait),
             as_json,
@@ -190,12 +192,12 @@ async def alter(
             name, partitions=partitions, expected_version=if_version, validate_only=dry_run, **changes
         )
         if dry_run:
-            words = TOPIC_SETTINGS.words(changes)
-            await offer(client, alter_topic={"name": name, "partitions": partitions, "settings": words})
+            words = TOPIC_SETTINGS.format_assignments(changes)
+            await save_plan(client, alter_topic={"name": name, "partitions": partitions, "settings": words})
     done = "would be" if dry_run else "altered"
-    output.show_result(asdict(topic), f"{done} {_summary(topic)}", as_json=as_json)
+    output.show_result(asdict(topic), f"{done} {_format_topic(topic)}", as_json=as_json)
     if len(topic.partitions) > len(before.partitions) and not as_json:
-        output.notice(
+        output.print_notice(
             f"keys {'would be' if dry_run else 'are'} spread over {len(topic.partitions)} partitions from then on, "
             f"not {len(before.partitions)}: a key's new records may go to another partition than its earlier ones"
         )
@@ -229,7 +231,7 @@ async def settings(
     """List the topic settings, with their defaults, allowed values and meanings."""
     present = None
     if name:
-        async with target.look_up() as client:
+        async with target.lookup_client() as client:
             present = await client.admin.describe_topic(name)
     show_settings(TOPIC_SETTINGS, present, as_json=as_json)
 
@@ -238,7 +240,7 @@ async def settings(
 @client_command
 async def list_topics(target: Target, as_json: JsonOption = False) -> None:
     """List all topics."""
-    async with target.look_up() as client:
+    async with target.lookup_client() as client:
         topics = await client.admin.list_topics()
 
     def row(topic: TopicDescription) -> tuple[object, ...]:
@@ -266,7 +268,7 @@ async def describe(
     as_json: JsonOption = False,
 ) -> None:
     """Show a topic's partitions, with their leaders, replicas, in-sync replicas and offsets."""
-    async with target.look_up() as client:
+    async with target.lookup_client() as client:
         topic = await client.admin.describe_topic(name, touch=touch)
         snapshot = await take_snapshot(client)
         # Only leaders know offsets.
@@ -285,7 +287,9 @@ async def describe(
         bounds = offsets.get(partition.partition)
         span = f"{bounds.log_start_offset} to {bounds.high_watermark}" if bounds is not None else "?"
         rows.append((*status_formatting.partition_row(topic, partition, snapshot)[1:], span))
-    output.show(output.table(_summary(topic), (*status_formatting.PARTITION_COLUMNS[1:], "offsets"), rows, markup=True))
+    output.show(
+        output.table(_format_topic(topic), (*status_formatting.PARTITION_COLUMNS[1:], "offsets"), rows, markup=True)
+    )
     if size is not None:
         output.show(f"{output.size(size.local_bytes)} local, {output.size(size.remote_bytes)} in the object store")
 
@@ -329,7 +333,7 @@ async def producers(
     nothing = f"no partition of {name} has any idempotent producers"
     output.show_list(descriptions[:limit], PRODUCER_COLUMNS, _producer_row, as_json=as_json, nothing=nothing)
     if len(descriptions) > limit:
-        output.notice(f"there are more than {limit}; use --max or --partition to see the others")
+        output.print_notice(f"there are more than {limit}; use --max or --partition to see the others")
 
 
 @app.command()
@@ -342,7 +346,7 @@ def delete(target: Target, name: TopicArgument, yes: YesOption = False) -> Work:
     async def work() -> None:
         async with target.client() as client:
             await client.admin.delete_topic(name)
-        output.say(f"deleted topic {name}")
+        output.print_text(f"deleted topic {name}")
 
     return work()
 
@@ -372,12 +376,14 @@ def delete_records(
 
     async def work() -> None:
         async with target.client() as client:
-            position = start_of(before, now_of(client), "--before")
+            position = start_of(before, cluster_time(client), "--before")
             await check_reached(client, name, position, partition, "--before")
             time = position if isinstance(position, datetime) else None
             bounds = await client.list_offsets(name, partition or None, appended_at=time)
             kept_from = position if isinstance(position, int) else None
-            starts = await client.admin.delete_records(name, {p.partition: _kept_from(p, kept_from) for p in bounds})
+            starts = await client.admin.delete_records(
+                name, {p.partition: _first_offset_to_keep(p, kept_from) for p in bounds}
+            )
         rows = [(offsets.partition, offsets.log_start_offset, starts[offsets.partition]) for offsets in bounds]
         document = [dict(zip(("partition", "before", "after"), row, strict=True)) for row in rows]
         table = output.table("", ("#partition", "#began at", "#begins at"), rows)
@@ -386,7 +392,7 @@ def delete_records(
     return work()
 
 
-def _kept_from(bounds: PartitionOffsets, offset: int | None) -> int:
+def _first_offset_to_keep(bounds: PartitionOffsets, offset: int | None) -> int:
     """Return the first offset to keep when deleting a partition's old records.
 
     This is `offset` if it is given, or else the offset at the requested time, or else the high watermark.
@@ -413,7 +419,7 @@ def _producer_row(producer: ProducerDescription) -> tuple[object, ...]:
     )
 
 
-def _summary(topic: TopicDescription) -> str:
+def _format_topic(topic: TopicDescription) -> str:
     """Describe a topic in one line, with its non-default settings in command-line syntax.
 
     Settings whose default depends on the cluster are omitted.

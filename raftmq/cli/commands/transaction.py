@@ -9,7 +9,7 @@ import typer
 
 from raftmq.cli import output
 from raftmq.cli.command_runner import JsonOption, Target, Work, YesOption, client_command, confirm
-from raftmq.cli.time_options import moment
+from raftmq.cli.time_options import format_timestamp
 from raftmq.client.transaction_admin import TransactionState, TransactionSummary
 
 app = typer.Typer(help="List, describe and abort transactions.", no_args_is_help=True)
@@ -25,7 +25,7 @@ async def list_transactions(
     as_json: JsonOption = False,
 ) -> None:
     """List the transactional ids, starting with the transaction that has been open longest."""
-    async with target.look_up() as client:
+    async with target.lookup_client() as client:
         listings = await client.transactions.list(*[state] if state else [])
 
     def row(entry: TransactionSummary) -> tuple[object, ...]:
@@ -39,7 +39,7 @@ async def list_transactions(
 @client_command
 async def describe(target: Target, id: IdArgument, as_json: JsonOption = False) -> None:
     """Show the partitions and consumer groups of an open transaction, and when it times out."""
-    async with target.look_up() as client:
+    async with target.lookup_client() as client:
         details = await client.transactions.describe(id)
     lines = [f"{details.id}: {details.state}"]
     if details.open_ms is not None:
@@ -49,7 +49,8 @@ async def describe(target: Target, id: IdArgument, as_json: JsonOption = False) 
         )
     if details.started_at_ms is not None:
         lines.append(
-            f"started at {moment(details.started_at_ms)}, by producer {details.producer_id}/{details.producer_epoch}"
+            f"started at {format_timestamp(details.started_at_ms)}, by producer "
+            f"{details.producer_id}/{details.producer_epoch}"
         )
     if details.partitions:
         lines.append("partitions: " + ", ".join(f"{topic}/{number}" for topic, number in details.partitions))
@@ -72,7 +73,7 @@ def abort(target: Target, id: IdArgument, yes: YesOption = False) -> Work:
     async def work() -> None:
         async with target.client() as client:
             was_open = await client.transactions.abort(id)
-        output.say(f"aborted the transaction of {id}" if was_open else f"no transaction of {id} is open")
+        output.print_text(f"aborted the transaction of {id}" if was_open else f"no transaction of {id} is open")
 
     return work()
 

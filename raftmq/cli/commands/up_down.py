@@ -16,7 +16,7 @@ from rich.text import Text
 
 import raftmq
 from raftmq.cli import output, status_formatting
-from raftmq.cli.command_runner import DEFAULT_CONFIG, ConfigOption, certificates, edge, run
+from raftmq.cli.command_runner import DEFAULT_CONFIG, ConfigOption, certificates, exit_on_error, run
 from raftmq.cli.commands import init
 from raftmq.cli.commands.cluster import take_snapshot
 from raftmq.cli.exit_codes import CommandError, ExitCode
@@ -51,9 +51,9 @@ def up(
     If there is no cluster.yml, the command offers to write one.
     """
     if config == DEFAULT_CONFIG and not config.exists():
-        with edge():
-            init.offer(config)
-    run(lambda: _up(config, detach))
+        with exit_on_error():
+            init.offer_to_create_config(config)
+    run(lambda: _start_cluster(config, detach))
 
 
 def down(
@@ -64,14 +64,14 @@ def down(
     ] = None,
 ) -> None:
     """Stop the nodes that 'raftmq up' started, one at a time."""
-    run(lambda: _down(config, node))
+    run(lambda: _stop_cluster(config, node))
 
 
-async def _up(config: Path, detach: bool) -> None:
+async def _start_cluster(config: Path, detach: bool) -> None:
     cluster = LocalCluster(load(config), config_file=config)
     started = await cluster.start_all()
     if not started:
-        output.notice(
+        output.print_notice(
             "all nodes are already running; check them with 'raftmq cluster status', or stop them with 'raftmq down'"
         )
         return
@@ -79,7 +79,7 @@ async def _up(config: Path, detach: bool) -> None:
         problem = await _settle(cluster, started)
         if not detach:
             if problem is not None:
-                output.complain(problem.message)
+                output.print_error(problem.message)
             with suppress(asyncio.CancelledError):  # Ctrl-C or SIGTERM is the normal way to end this command
                 await _watch(cluster)
     except BaseException:
@@ -98,7 +98,7 @@ async def _settle(cluster: LocalCluster, started: tuple[NodeId, ...]) -> Command
     need all other nodes to keep running. Without a controller, raise it.
     """
     try:
-        with output.notices.status(f"starting {output.nodes(started)}"):
+        with output.notices.status(f"starting {output.format_nodes(started)}"):
             await cluster.wait_ready(cluster.nodes)
     except CommandError as problem:
         if not await cluster.has_controller():
@@ -107,20 +107,20 @@ async def _settle(cluster: LocalCluster, started: tuple[NodeId, ...]) -> Command
     return None
 
 
-async def _down(config: Path, only: int | None) -> None:
+async def _stop_cluster(config: Path, only: int | None) -> None:
     cluster = LocalCluster(load(config), config_file=config)
     wanted = cluster.nodes if only is None else (cluster.config.host(only).node_id,)
     running = tuple(node for node in wanted if node in cluster.running)
     if running:
         await _stop(cluster, running)
     for node in wanted:
-        if file := cluster.elsewhere(node):
+        if file := cluster.other_config_file(node):
             raise CommandError(
                 f"node {node} is running, but was started with a different configuration file",
                 hint=f"'raftmq down --config {file}' stops it",
             )
     if not running:
-        output.notice("no nodes started by 'raftmq up' are running")
+        output.print_notice("no nodes started by 'raftmq up' are running")
 
 
 async def _stop(cluster: LocalCluster, nodes: tuple[NodeId, ...]) -> None:
@@ -130,10 +130,10 @@ async def _stop(cluster: LocalCluster, nodes: tuple[NodeId, ...]) -> None:
         with output.notices.status(f"stopping node {node}"):
             if not await cluster.stop(node):
                 killed.append(node)
-    output.notice(f"stopped {output.nodes(nodes)}")
+    output.print_notice(f"stopped {output.format_nodes(nodes)}")
     if killed:
         raise CommandError(
-            f"{output.nodes(killed)} did not shut down in time and had to be killed",
+            f"{output.format_nodes(killed)} did not shut down in time and had to be killed",
             hint=f"no acknowledged data is lost; see {cluster.log_file(killed[0])} for the cause",
             code=ExitCode.FAILED,
         )
@@ -150,7 +150,7 @@ async def _announce(cluster: LocalCluster, problem: CommandError | None) -> None
             snapshot = await take_snapshot(client)
     output.show(status_formatting.render(snapshot))
     _show_console_address(cluster)
-    output.notice("'raftmq down' stops the nodes")
+    output.print_notice("'raftmq down' stops the nodes")
     if problem is not None:
         raise problem
     if level is status_formatting.Level.UNAVAILABLE:
@@ -161,7 +161,7 @@ def _show_console_address(cluster: LocalCluster) -> None:
     scheme = "http" if cluster.config.tls is None else "https"
     for node in map(cluster.config.node, sorted(cluster.running)):
         if node.serves_console:
-            output.notice(f"the web console is at {scheme}://{Address(node.entry.host, node.entry.http_port)}")
+            output.print_notice(f"the web console is at {scheme}://{Address(node.entry.host, node.entry.http_port)}")
             return
 
 
@@ -193,7 +193,7 @@ def _display() -> Iterator[Callable[[RenderableType, str], None]]:
     def show_line(_tables: RenderableType, line: str) -> None:
         nonlocal printed
         if line != printed:
-            output.notice(line)
+            output.print_notice(line)
             printed = line
 
     yield show_line
@@ -209,6 +209,6 @@ async def _current_status(cluster: LocalCluster, client: Client) -> tuple[Render
         return Text(line, style="bold red"), line
     line = str(status_formatting.health(snapshot))
     if ended:
-        line += f"; {output.nodes(ended)} exited, see {cluster.log_file(ended[0])}"
+        line += f"; {output.format_nodes(ended)} exited, see {cluster.log_file(ended[0])}"
     footer = Text(f"\nCtrl-C stops the nodes. Logs: {cluster.log_file(cluster.nodes[0]).parent}/*.log", style="dim")
     return output.stack(status_formatting.render(snapshot), footer), line

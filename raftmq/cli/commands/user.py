@@ -41,12 +41,12 @@ def add(
     as_json: JsonOption = False,
 ) -> Work:
     """Add a user. Use 'raftmq acl' to grant permissions."""
-    password = _password(password_file)
+    password = _read_password(password_file)
 
     async def work() -> None:
         async with target.client() as client:
             await client.users.add(user, password, exist_ok=exist_ok)
-        _tell("there is" if exist_ok else "added", user, as_json=as_json)
+        _print_result("there is" if exist_ok else "added", user, as_json=as_json)
 
     return work()
 
@@ -60,12 +60,12 @@ def password(
 
     The old password stops working immediately. Applications that read their password from a file read it again.
     """
-    new = _password(password_file)
+    new = _read_password(password_file)
 
     async def work() -> None:
         async with target.client() as client:
             await client.users.set_password(user, new)
-        _tell("changed the password of", user, as_json=as_json)
+        _print_result("changed the password of", user, as_json=as_json)
 
     return work()
 
@@ -76,14 +76,14 @@ async def delete(target: Target, user: UserArgument, as_json: JsonOption = False
     """Delete a user and the user's access keys. Applications that use them are logged out immediately."""
     async with target.client() as client:
         await client.users.delete(user)
-    _tell("deleted", user, as_json=as_json)
+    _print_result("deleted", user, as_json=as_json)
 
 
 @app.command("list")
 @client_command
 async def list_users(target: Target, as_json: JsonOption = False) -> None:
     """List all users."""
-    async with target.look_up() as client:
+    async with target.lookup_client() as client:
         users = await client.users.list()
     nothing = "no users: 'raftmq user add USER' adds one"
     output.show_list(
@@ -101,10 +101,12 @@ async def add_key(target: Target, user: UserArgument, as_json: JsonOption = Fals
     async with target.client() as client:
         key = await client.users.add_key(user)
     if as_json:
-        output.show_json({**_described(key), "secret": key.secret})
+        output.show_json({**_access_key_to_json(key), "secret": key.secret})
         return
-    output.say(f"AWS_ACCESS_KEY_ID={key.key_id}\nAWS_SECRET_ACCESS_KEY={key.secret}")
-    output.notice(f"Save the secret now: it cannot be shown again. Use 'raftmq acl' to grant permissions to {user}")
+    output.print_text(f"AWS_ACCESS_KEY_ID={key.key_id}\nAWS_SECRET_ACCESS_KEY={key.secret}")
+    output.print_notice(
+        f"Save the secret now: it cannot be shown again. Use 'raftmq acl' to grant permissions to {user}"
+    )
 
 
 @app.command("keys")
@@ -117,15 +119,15 @@ async def list_keys(
     as_json: JsonOption = False,
 ) -> None:
     """List access keys, without their secrets."""
-    async with target.look_up() as client:
+    async with target.lookup_client() as client:
         keys = await client.users.list_keys(user)
     output.show_list(
         keys,
         ("key", "user", "made", "seed"),
-        lambda key: (key.key_id, key.user, time_options.moment(key.created_ms), key.seed or "missing"),
+        lambda key: (key.key_id, key.user, time_options.format_timestamp(key.created_ms), key.seed or "missing"),
         as_json=as_json,
         nothing="no access keys: 'raftmq user add-key USER' creates one",
-        document=_described,
+        document=_access_key_to_json,
     )
 
 
@@ -142,15 +144,15 @@ async def withdraw_key(
     output.show_result({"key_id": key_id, "done": "withdrawn"}, f"revoked access key {key_id}", as_json=as_json)
 
 
-def _described(key: AccessKey) -> dict[str, object]:
+def _access_key_to_json(key: AccessKey) -> dict[str, object]:
     return {"key_id": key.key_id, "user": key.user, "created_ms": key.created_ms, "seed": key.seed or None}
 
 
-def _tell(done: str, user: str, *, as_json: bool) -> None:
+def _print_result(done: str, user: str, *, as_json: bool) -> None:
     output.show_result({"user": user, "done": done.split()[0]}, f"{done} user {user}", as_json=as_json)
 
 
-def _password(file: Path | None) -> str:
+def _read_password(file: Path | None) -> str:
     """Read the password from a file, a prompt or stdin. It is never an argument, which other local users could read."""
     if file is not None:
         try:

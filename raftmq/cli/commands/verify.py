@@ -11,7 +11,7 @@ from rich.text import Text
 
 from raftmq.cli import output
 from raftmq.cli.backup_location import AtOption, BackupLocation, KeyFileOption, PointOption, ScratchOption, is_bucket
-from raftmq.cli.command_runner import JsonOption, edge
+from raftmq.cli.command_runner import JsonOption, exit_on_error
 from raftmq.cli.exit_codes import CommandError, ExitCode
 from raftmq.common.process_layout import process_directories
 
@@ -25,7 +25,7 @@ REPLICA_FIELDS = (
 )  # fmt: skip
 
 
-@edge()
+@exit_on_error()
 def verify(
     directory: Annotated[
         str,
@@ -57,7 +57,7 @@ def verify(
     path = Path(directory)
     named = BackupLocation(directory, at, point, key_file, scratch)
     if named.needs_bucket or is_bucket(directory) or is_backup(path):
-        with named.opened() as local:
+        with named.open_directory() as local:
             backup.verify(local, as_json=as_json)
         return
     try:
@@ -67,7 +67,7 @@ def verify(
         raise CommandError(str(error), code=ExitCode.USAGE) from error
     is_sound = all(report.is_sound for report in reports)
     if as_json:
-        host, *processes = map(document, reports)
+        host, *processes = map(report_to_json, reports)
         more = {"verdict": "sound" if is_sound else "damaged", "processes": processes} if processes else {}
         output.show_json(host | more)
     else:
@@ -88,10 +88,10 @@ def show(report: Report) -> None:
         (
             replica.group,
             replica.generation,
-            output.span(replica.first_index, replica.next_index),
-            output.span(replica.first_offset, replica.next_offset),
+            output.format_range(replica.first_index, replica.next_index),
+            output.format_range(replica.first_offset, replica.next_offset),
             f"{replica.payload_bytes:,}",
-            _state(replica),
+            _format_state(replica),
         )
         for replica in report.replicas
     ]
@@ -106,7 +106,7 @@ def show(report: Report) -> None:
         output.show(Text(f"damaged: {errors} error{'' if errors == 1 else 's'} found", style="bold red"))
 
 
-def document(report: Report) -> dict[str, object]:
+def report_to_json(report: Report) -> dict[str, object]:
     """Describe the report for ``--json``."""
     identity = report.identity
     return {
@@ -126,7 +126,7 @@ def document(report: Report) -> dict[str, object]:
     }
 
 
-def _state(report: LogReport) -> str:
+def _format_state(report: LogReport) -> str:
     if report.problems:
         return "[red]damaged[/]"
     return "[yellow]suspect[/]" if report.suspect else "[green]whole[/]"

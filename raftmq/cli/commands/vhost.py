@@ -33,7 +33,7 @@ async def create(
     """
     async with target.client() as client:
         await client.admin.create_virtual_host(name)
-        output.say(output.printable(f"created virtual host {name}"))
+        output.print_text(output.printable(f"created virtual host {name}"))
         if default_queue_type is not None:
             await client.admin.alter_virtual_host(name, default_queue_type=default_queue_type.value)
 
@@ -44,14 +44,14 @@ async def alter(target: Target, name: NameArgument, default_queue_type: Annotate
     """Change the default queue type of a virtual host. Existing queues keep their type."""
     async with target.client() as client:
         await client.admin.alter_virtual_host(name, default_queue_type=default_queue_type.value)
-    output.say(output.printable(f"altered virtual host {name}"))
+    output.print_text(output.printable(f"altered virtual host {name}"))
 
 
 @app.command("list")
 @client_command
 async def list_virtual_hosts(target: Target, as_json: JsonOption = False) -> None:
     """List the virtual hosts, with the prefix of their topic and exchange names."""
-    async with target.look_up() as client:
+    async with target.lookup_client() as client:
         vhosts = await client.admin.list_virtual_hosts()
 
     def row(vhost: VirtualHostDescription) -> tuple[object, ...]:
@@ -74,4 +74,4 @@ async def delete(
     """Delete a virtual host with its transient queues, policies and ACLs, and close its connections."""
     async with target.client() as client:
         await client.admin.delete_virtual_host(name, force=force)
-    output.say(output.printable(f"deleted virtual host {name}"))
+    output.print_text(output.printable(f"deleted virtual host {name}"))

@@ -14,11 +14,11 @@ async def whoami(target: Target, as_json: JsonOption = False) -> None:
     The user comes from RAFTMQ_USER with RAFTMQ_PASSWORD_FILE, from RAFTMQ_TOKEN_FILE, or from RAFTMQ_TOKEN.
     Without these variables, it is the name in the client certificate.
     """
-    async with target.look_up() as client:
+    async with target.lookup_client() as client:
         user = await client.users.who_am_i()
     if as_json:
         output.show_json({"user": user or None})
     elif user:
-        output.say(user)
+        output.print_text(user)
     else:
-        output.notice("this command is not authenticated as any user")
+        output.print_notice("this command is not authenticated as any user")

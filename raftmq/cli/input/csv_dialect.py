@@ -2,7 +2,7 @@
 
 The delimiter is the character that splits the header and the following rows into the same columns. This matters because
 commas also occur in text and numbers between tabs or semicolons. If several characters qualify, the one that breaks up
-the least text wins (see `_torn`). A file that is still ambiguous is rejected.
+the least text wins (see `_wrong_delimiter_score`). A file that is still ambiguous is rejected.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ import csv
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
-from raftmq.cli.input.line_splitter import RowError, shown
+from raftmq.cli.input.line_splitter import RowError, format_names
 from raftmq.common.frozen_dataclass import frozen
 
 DELIMITERS = {",": "commas", ";": "semicolons", "\t": "tabs", "|": "vertical bars"}
@@ -48,7 +48,7 @@ _Tables = Mapping[str, Sequence[_Row]]
 """The first rows of a file, as split by each candidate delimiter."""
 
 
-def layout_of(lines: Sequence[str], key: str | None, delimiter: str | None, *, final: bool) -> Layout | None:
+def detect_layout(lines: Sequence[str], key: str | None, delimiter: str | None, *, final: bool) -> Layout | None:
     """Detect a file's layout from its first lines, or return None if more lines are needed. Raises RowError."""
     above = 0
     if mark := SEP_LINE.fullmatch(lines[0]):
@@ -61,23 +61,23 @@ def layout_of(lines: Sequence[str], key: str | None, delimiter: str | None, *, f
     tables: _Tables = {
         candidate: _whole_rows(lines, candidate, above, blanks=bool(blanks[candidate])) for candidate in blanks
     }
-    if not final and any(not rows and _goes_on(lines[above], candidate) for candidate, rows in tables.items()):
+    if not final and any(not rows and _header_continues(lines[above], candidate) for candidate, rows in tables.items()):
         return None
     header = above
     if key is not None:
-        header_line = _header_line(tables, key, final=final)
+        header_line = _count_title_lines(tables, key, final=final)
         if header_line is None:
             return None
         header = header_line
         tables = {candidate: [row for row in rows if row.line >= header] for candidate, rows in tables.items()}
-    chosen = _by_columns(tables, lambda among: _likeliest(among, blanks, key), final=final)
+    chosen = _choose_by_column_count(tables, lambda among: _likeliest_delimiter(among, blanks, key), final=final)
     if chosen is None or (blanks[chosen] is None and not final):
         return None
     rows = tables[chosen]
     if key is None:
         _refuse_title(rows)
     elif rows and find(rows[0].fields, key) is None:
-        raise no_column(key, [name.strip() for name in rows[0].fields], rows[0].line + 1)
+        raise missing_column_error(key, [name.strip() for name in rows[0].fields], rows[0].line + 1)
     return Layout(chosen, bool(blanks[chosen]), header)
 
 
@@ -98,26 +98,26 @@ def find(names: Sequence[str], key: str) -> str | None:
     return None
 
 
-def no_column(key: str, names: Sequence[str], line: int | None = None) -> RowError:
-    return RowError(f"there is no column '{key}' among {shown(names)}", line)
+def missing_column_error(key: str, names: Sequence[str], line: int | None = None) -> RowError:
+    return RowError(f"there is no column '{key}' among {format_names(names)}", line)
 
 
-def _header_line(tables: _Tables, key: str, *, final: bool) -> int | None:
+def _count_title_lines(tables: _Tables, key: str, *, final: bool) -> int | None:
     """Return the number of title lines above the CSV header, which is recognized by having a column named `key`.
 
     Returns None if more lines are needed, and raises RowError if there is no such column.
     """
     for rows in tables.values():
-        if (at := _header_at(rows, key)) is not None:
+        if (at := _find_header_row(rows, key)) is not None:
             return rows[at].line
     widest = max(tables.values(), key=lambda rows: max((len(row.fields) for row in rows), default=0))
     if (no_title := next((row for row in widest if not row.is_title), None)) or (final and widest):
         row = no_title or widest[0]
-        raise no_column(key, [name.strip() for name in row.fields], row.line + 1)
+        raise missing_column_error(key, [name.strip() for name in row.fields], row.line + 1)
     return 0 if final else None
 
 
-def _header_at(rows: Sequence[_Row], key: str) -> int | None:
+def _find_header_row(rows: Sequence[_Row], key: str) -> int | None:
     for at, row in enumerate(rows):
         if find(row.fields, key) is not None and (at == 0 or len(row.fields) > 1):
             return at
@@ -142,7 +142,7 @@ def _refuse_title(rows: Sequence[_Row]) -> None:
 # -- the delimiter -----------------------------------------------------------------------------------------------------
 
 
-def _by_columns(tables: _Tables, choose: Callable[[_Tables], str], *, final: bool) -> str | None:
+def _choose_by_column_count(tables: _Tables, choose: Callable[[_Tables], str], *, final: bool) -> str | None:
     """Choose the CSV delimiter that gives the header and the rows below it the same number of columns.
 
     If several do, `choose` picks one. Returns None if more lines are needed. Raises RowError.
@@ -156,7 +156,9 @@ def _by_columns(tables: _Tables, choose: Callable[[_Tables], str], *, final: boo
     if not final and any(len(tables[candidate]) == 1 for candidate in several):
         return None
     alike = [
-        candidate for candidate in several if all(_fits(row, tables[candidate][0]) for row in tables[candidate][1:])
+        candidate
+        for candidate in several
+        if all(_matches_column_count(row, tables[candidate][0]) for row in tables[candidate][1:])
     ]
     if len(alike) > 1:
         return choose({candidate: tables[candidate] for candidate in alike}) if final else None
@@ -165,10 +167,10 @@ def _by_columns(tables: _Tables, choose: Callable[[_Tables], str], *, final: boo
     return _by_most_rows(tables, several, plain)
 
 
-def _goes_on(first: str, delimiter: str) -> bool:
+def _header_continues(first: str, delimiter: str) -> bool:
     """Return whether the first line ends inside a quoted column name."""
     try:
-        next(csv.reader(given([first]), strict=True, delimiter=delimiter))
+        next(csv.reader(feed_lines([first]), strict=True, delimiter=delimiter))
     except IncompleteRow:
         return True
     except csv.Error:
@@ -176,7 +178,7 @@ def _goes_on(first: str, delimiter: str) -> bool:
     return False
 
 
-def _fits(row: _Row, header: _Row) -> bool:
+def _matches_column_count(row: _Row, header: _Row) -> bool:
     """Return whether the row has one field per column, ignoring trailing empty fields."""
     return len(row.fields) >= len(header.fields) and not any(row.fields[len(header.fields) :])
 
@@ -184,7 +186,8 @@ def _fits(row: _Row, header: _Row) -> bool:
 def _by_most_rows(tables: _Tables, several: Sequence[str], plain: str) -> str:
     """Return the delimiter for which the most rows have as many fields as the header. Raises RowError if none fits."""
     fitting = {
-        candidate: sum(_fits(row, tables[candidate][0]) for row in tables[candidate][1:]) for candidate in several
+        candidate: sum(_matches_column_count(row, tables[candidate][0]) for row in tables[candidate][1:])
+        for candidate in several
     }
     best = max(
         several, key=lambda candidate: (fitting[candidate], candidate == plain, len(tables[candidate][0].fields))
@@ -201,11 +204,11 @@ def _by_most_rows(tables: _Tables, several: Sequence[str], plain: str) -> str:
     return plain  # a single column, whose name has a delimiter in it
 
 
-def _likeliest(tables: _Tables, blanks: Mapping[str, bool | None], key: str | None) -> str:
+def _likeliest_delimiter(tables: _Tables, blanks: Mapping[str, bool | None], key: str | None) -> str:
     """Choose the most likely of several delimiters that fit. Raises RowError on a tie."""
     torn = {
         candidate: (
-            *_torn(rows, has_blanks=bool(blanks[candidate])),
+            *_wrong_delimiter_score(rows, has_blanks=bool(blanks[candidate])),
             key is not None and find(rows[0].fields, key) is None,
         )
         for candidate, rows in tables.items()
@@ -219,7 +222,7 @@ def _likeliest(tables: _Tables, blanks: Mapping[str, bool | None], key: str | No
     )
 
 
-def _torn(rows: Sequence[_Row], *, has_blanks: bool) -> tuple[float, float]:
+def _wrong_delimiter_score(rows: Sequence[_Row], *, has_blanks: bool) -> tuple[float, float]:
     """Score how likely it is that `rows` were split with the wrong CSV delimiter. A higher score is more suspicious.
 
     The score is the share of fields with unbalanced brackets, and the share that begin with a space, as words do after
@@ -264,7 +267,7 @@ class IncompleteRow(Exception):
     """The last line ends within a quoted field."""
 
 
-def given(lines: Iterable[str]) -> Iterator[str]:
+def feed_lines(lines: Iterable[str]) -> Iterator[str]:
     """Yield `lines` to a ``csv`` reader, and raise IncompleteRow if it reads past them inside a quoted field."""
     yield from lines
     raise IncompleteRow
@@ -273,7 +276,7 @@ def given(lines: Iterable[str]) -> Iterator[str]:
 def _whole_rows(lines: Sequence[str], delimiter: str, above: int, *, blanks: bool) -> list[_Row]:
     """Parse the non-empty rows, stopping at the first that is incomplete or invalid with this delimiter."""
     rows = []
-    reader = csv.reader(given(lines[above:]), strict=True, delimiter=delimiter, skipinitialspace=blanks)
+    reader = csv.reader(feed_lines(lines[above:]), strict=True, delimiter=delimiter, skipinitialspace=blanks)
     at = above
     try:
         for fields in reader:

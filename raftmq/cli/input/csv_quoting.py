@@ -11,7 +11,7 @@ import csv
 from collections.abc import Sequence
 from typing import Literal
 
-from raftmq.cli.input.csv_dialect import IncompleteRow, given
+from raftmq.cli.input.csv_dialect import IncompleteRow, feed_lines
 
 Quoting = Literal["auto", "csv", "none"]
 
@@ -21,7 +21,7 @@ LOOKAHEAD_LINES = 40
 """A quote that is still open after this many complete rows is an ordinary character."""
 
 
-def quoting_of(lines: Sequence[str], delimiter: str, width: int, *, final: bool) -> Quoting | None:
+def detect_quoting(lines: Sequence[str], delimiter: str, width: int, *, final: bool) -> Quoting | None:
     """Detect whether quotes are CSV quoting ("csv") or ordinary characters ("none").
 
     The first of `lines` contains a quote, and the header has `width` fields.
@@ -31,7 +31,7 @@ def quoting_of(lines: Sequence[str], delimiter: str, width: int, *, final: bool)
     if any(line.strip("\r\n") and line.count(delimiter) + 1 != width for line in lines):
         return "csv"
     try:
-        next(csv.reader(given(lines), strict=True, delimiter=delimiter))
+        next(csv.reader(feed_lines(lines), strict=True, delimiter=delimiter))
     except IncompleteRow:
         return "none" if final or len(lines) >= LOOKAHEAD_LINES else None
     except csv.Error:

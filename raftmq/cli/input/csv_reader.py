@@ -11,9 +11,18 @@ import csv
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
-from raftmq.cli.input.csv_dialect import SEP_LINE, IncompleteRow, Layout, find, given, layout_of, name_of, no_column
-from raftmq.cli.input.csv_quoting import OFTEN_UNQUOTED, Quoting, quoting_of
-from raftmq.cli.input.line_splitter import Note, RowError, text_of
+from raftmq.cli.input.csv_dialect import (
+    SEP_LINE,
+    IncompleteRow,
+    Layout,
+    detect_layout,
+    feed_lines,
+    find,
+    missing_column_error,
+    name_of,
+)
+from raftmq.cli.input.csv_quoting import OFTEN_UNQUOTED, Quoting, detect_quoting
+from raftmq.cli.input.line_splitter import Note, RowError, decode_line
 from raftmq.cli.output import plural
 
 if TYPE_CHECKING:
@@ -73,21 +82,21 @@ class CsvTable:
         self._begun_at = 0
         self._empty_rows = 0
 
-    def take(self, line: bytes) -> list[dict[str, str]]:
+    def feed_line(self, line: bytes) -> list[dict[str, str]]:
         """Read the next line, and return the rows that it completes. Raises RowError with the number of the line."""
         self._line += 1
         try:
-            return self._take(line)
+            return self._parse_line(line)
         except RowError as error:
             error.line = error.line or self._line
             raise
 
-    def _take(self, line: bytes) -> list[dict[str, str]]:
-        text = text_of(line) + "\n"
+    def _parse_line(self, line: bytes) -> list[dict[str, str]]:
+        text = decode_line(line) + "\n"
         if self._line == 1:
             text = text.removeprefix(_MARK)
         if self._layout is not None:
-            return self._next(text)
+            return self._parse_next_rows(text)
         self._head.append(text)
         long = len(self._head) >= HEAD_LINES_MAX or sum(map(len, self._head)) >= HEAD_CHARACTERS_MAX
         return self._begin(final=long)
@@ -98,7 +107,7 @@ class CsvTable:
         if self._undecided:
             rows += self._decide_quoting(final=True)
         if self._begun:
-            raise RowError(f"the file ends within a quoted field{self._since()}{_QUOTING_HINT}")
+            raise RowError(f"the file ends within a quoted field{self._row_start_note()}{_QUOTING_HINT}")
         if self._empty_rows:
             self._note(f"skipped {self._empty_rows:,} empty rows")
         return rows
@@ -106,7 +115,7 @@ class CsvTable:
     def _begin(self, *, final: bool) -> list[dict[str, str]]:
         """Buffer the first lines until the CSV dialect is detected, and then return their rows."""
         sample = [line.replace('"', "'") for line in self._head] if self._quoting == "none" else self._head
-        self._layout = layout_of(sample, self.key, self._delimiter, final=final)
+        self._layout = detect_layout(sample, self.key, self._delimiter, final=final)
         if self._layout is None:
             return []
         self._dialect = _dialect(self._layout, self._quoting)
@@ -123,10 +132,10 @@ class CsvTable:
         self._line = self._layout.skipped
         for text in head:
             self._line += 1
-            rows += self._next(text)
+            rows += self._parse_next_rows(text)
         return rows
 
-    def _next(self, text: str) -> list[dict[str, str]]:
+    def _parse_next_rows(self, text: str) -> list[dict[str, str]]:
         if self._quoting == "auto" and (self._undecided or '"' in text):
             columns = self._columns or ()  # there are none yet if the header itself has quotes
             if self._dialect.delimiter in OFTEN_UNQUOTED and len(columns) > 1:
@@ -143,7 +152,7 @@ class CsvTable:
         assert self._columns is not None
         delimiter = self._layout.delimiter
         first = self._line - len(self._undecided) + 1
-        quoting = quoting_of(self._undecided, delimiter, len(self._columns) + self._nameless, final=final)
+        quoting = detect_quoting(self._undecided, delimiter, len(self._columns) + self._nameless, final=final)
         if quoting is None:
             return []
         held = self._undecided
@@ -176,15 +185,17 @@ class CsvTable:
                 return []
         try:
             # The line starts inside a quoted field. With a quote prepended, it alone shows whether the field ends.
-            fields = _fields(['"' + text] if self._begun else [text], self._dialect)
+            fields = _parse_first_row(['"' + text] if self._begun else [text], self._dialect)
             if self._begun:
-                fields = _fields([*self._begun, text], self._dialect)
+                fields = _parse_first_row([*self._begun, text], self._dialect)
         except IncompleteRow:
             self._begun_at = self._begun_at if self._begun else self._line
             self._begun.append(text)
             self._begun_size += len(text.encode()) - 1
             if self._begun_size > ROW_BYTES_MAX:
-                raise RowError(f"the row has more than {ROW_BYTES_MAX:,} bytes within quotes{self._since()}") from None
+                raise RowError(
+                    f"the row has more than {ROW_BYTES_MAX:,} bytes within quotes{self._row_start_note()}"
+                ) from None
             return []
         except csv.Error as error:
             hint = "" if "new-line" in str(error) else _QUOTING_HINT
@@ -193,7 +204,7 @@ class CsvTable:
                 if "new-line" in str(error)
                 else str(error)
             )
-            raise RowError(f"{reason}{self._since() if self._begun else ''}{hint}") from None
+            raise RowError(f"{reason}{self._row_start_note() if self._begun else ''}{hint}") from None
         is_one_line = not self._begun
         self._begun = []
         self._begun_size = 0
@@ -204,9 +215,9 @@ class CsvTable:
             return []
         if self._columns is None:
             self._header_line = text if is_one_line else ""
-            self._columns = self._header(fields)
+            self._columns = self._parse_header(fields)
             return []
-        return [self._row(fields, self._columns)]
+        return [self._build_row(fields, self._columns)]
 
     def _is_empty(self, text: str) -> bool:
         """Return whether all fields are empty and unquoted. In a single-column table, spaces count as text."""
@@ -214,10 +225,10 @@ class CsvTable:
         only = self._columns is not None and len(self._columns) + self._nameless == 1
         return not text.strip("\r\n" if only else f"{self._layout.delimiter} \t\r\n")
 
-    def _since(self) -> str:
+    def _row_start_note(self) -> str:
         return f", in a row that begins in line {self._begun_at}"
 
-    def _header(self, fields: list[str]) -> list[str]:
+    def _parse_header(self, fields: list[str]) -> list[str]:
         names = fields
         if not self._exact:
             stripped = [name.strip() for name in fields]
@@ -241,13 +252,13 @@ class CsvTable:
             else:
                 column = None
             if column is None:
-                raise no_column(self.key, names)
+                raise missing_column_error(self.key, names)
             if column.strip() != self.key.strip():
                 self._note(f"the key is column {column!r}")
             self.key = column
         return names
 
-    def _row(self, fields: list[str], columns: list[str]) -> dict[str, str]:
+    def _build_row(self, fields: list[str], columns: list[str]) -> dict[str, str]:
         count = len(columns)
         more = [] if self._exact else fields[count:]
         row = dict(zip(columns, fields, strict=False))
@@ -266,10 +277,10 @@ def _dialect(layout: Layout, quoting: Quoting) -> Dialect:
     ).dialect
 
 
-def _fields(lines: Sequence[str], dialect: Dialect) -> list[str]:
+def _parse_first_row(lines: Sequence[str], dialect: Dialect) -> list[str]:
     """Return the fields of the first row, or [] for an empty line. Raises IncompleteRow or csv.Error."""
     if len(lines) == 1 and '"' not in lines[0] and not dialect.skipinitialspace:  # the common case, twice as fast
         line = lines[0].removesuffix("\n").removesuffix("\r")
         if line and "\r" not in line and "\n" not in line:
             return line.split(dialect.delimiter)
-    return next(csv.reader(given(lines), dialect))
+    return next(csv.reader(feed_lines(lines), dialect))

@@ -40,10 +40,10 @@ async def read_lines(
         unpacks = not reading.exact and (is_known_text or file.suffix.lower() == ".gz")
         if is_known_text and file != STDIN and file.is_file():
             await _check_encoding(file, reading, unpacks=unpacks)
-        note = noting(file, quiet=quiet)
+        note = notice_printer(file, quiet=quiet)
         lines = Lines(reading, note, is_stream=file == STDIN)
         try:
-            async for chunk in _chunks(file, unpacks=unpacks, note=note):
+            async for chunk in _read_chunks_ahead(file, unpacks=unpacks, note=note):
                 if not (unpacks or reading.exact) and lines.is_new and chunk.startswith(_GZIP):
                     note("the input looks like gzip, but is sent unchanged; decompress it with gunzip -c")
                 for batch in lines.feed(chunk):
@@ -51,7 +51,7 @@ async def read_lines(
             for batch in lines.end():
                 yield batch
         except RowError as error:
-            raise faulty(file, error) from None
+            raise report_row_errors(file, error) from None
 
 
 async def _check_encoding(file: Path, reading: ReadOptions, *, unpacks: bool) -> None:
@@ -63,22 +63,22 @@ async def _check_encoding(file: Path, reading: ReadOptions, *, unpacks: bool) ->
     lines = Lines(reading, lambda _: None)
     number = 0
     try:
-        async for chunk in _chunks(file, unpacks=unpacks):
+        async for chunk in _read_chunks_ahead(file, unpacks=unpacks):
             for batch in lines.feed(chunk):
                 check_utf8(batch, number)
                 number += len(batch)
         for batch in lines.end():
             check_utf8(batch, number)
     except RowError as error:
-        raise faulty(file, error) from None
+        raise report_row_errors(file, error) from None
 
 
-def noting(file: Path, *, quiet: bool = False) -> Note:
+def notice_printer(file: Path, *, quiet: bool = False) -> Note:
     """Return a function that prints notices about `file`, such as its detected format, unless `quiet` is set."""
-    return lambda message: None if quiet else output.notice(f"{file}: {message}")
+    return lambda message: None if quiet else output.print_notice(f"{file}: {message}")
 
 
-def faulty(file: Path, error: RowError, line: int | None = None) -> CommandError:
+def report_row_errors(file: Path, error: RowError, line: int | None = None) -> CommandError:
     """Convert a parse error to a CommandError with the file name and line number, which defaults to `line`."""
     at = error.line or line
     return CommandError(f"{file}{'' if at is None else f', line {at}'}: {error}", code=ExitCode.USAGE)
@@ -89,7 +89,7 @@ def is_interactive(files: Sequence[Path]) -> bool:
     return STDIN in files and os.isatty(0)
 
 
-def chunks(read: Callable[[int], bytes], *, unpacks: bool, note: Note = lambda _: None) -> Iterator[bytes]:
+def read_chunks(read: Callable[[int], bytes], *, unpacks: bool, note: Note = lambda _: None) -> Iterator[bytes]:
     """Yield chunks from `read`, decompressing gzip data if `unpacks` is set. Raises `Unreadable`."""
     head = b""
     while unpacks and len(head) < len(_GZIP) and _GZIP.startswith(head) and (more := read(CHUNK_BYTES)):
@@ -122,7 +122,7 @@ class _PrefixedStream:
         raise io.UnsupportedOperation
 
 
-async def _chunks(file: Path, *, unpacks: bool, note: Note = lambda _: None) -> AsyncIterator[bytes]:
+async def _read_chunks_ahead(file: Path, *, unpacks: bool, note: Note = lambda _: None) -> AsyncIterator[bytes]:
     """Yield the chunks of a file, which a thread reads ahead because event loops cannot wait on regular files.
 
     The thread is a daemon and reads the raw descriptor, so the program can exit without waiting for the user to press
@@ -131,17 +131,19 @@ async def _chunks(file: Path, *, unpacks: bool, note: Note = lambda _: None) -> 
     try:
         descriptor = 0 if file == STDIN else os.open(file, os.O_RDONLY | os.O_CLOEXEC)
     except OSError as error:
-        raise _unreadable(file, error) from error
+        raise _read_error(file, error) from error
     ahead = _ReadAheadQueue()
-    thread = threading.Thread(target=_pump, args=(descriptor, unpacks, note, ahead), name=f"read {file}", daemon=True)
+    thread = threading.Thread(
+        target=_read_into_queue, args=(descriptor, unpacks, note, ahead), name=f"read {file}", daemon=True
+    )
     thread.start()
     try:
         while (item := await ahead.get()) is not None:
             if isinstance(item, Exception):
-                raise _unreadable(file, item) from item
+                raise _read_error(file, item) from item
             yield item
     finally:
-        ahead.leave()
+        ahead.stop_reading()
 
 
 class _ReadAheadQueue:
@@ -171,15 +173,15 @@ class _ReadAheadQueue:
         self._slots.release()
         return item
 
-    def leave(self) -> None:
+    def stop_reading(self) -> None:
         """Tell the file-reading thread to stop, because no more chunks are needed."""
         self._is_left = True
         self._slots.release()
 
 
-def _pump(descriptor: int, unpacks: bool, note: Note, ahead: _ReadAheadQueue) -> None:
+def _read_into_queue(descriptor: int, unpacks: bool, note: Note, ahead: _ReadAheadQueue) -> None:
     try:
-        for chunk in chunks(partial(os.read, descriptor), unpacks=unpacks, note=note):
+        for chunk in read_chunks(partial(os.read, descriptor), unpacks=unpacks, note=note):
             if not ahead.put(chunk):
                 return
         ahead.put(None)
@@ -190,6 +192,6 @@ def _pump(descriptor: int, unpacks: bool, note: Note, ahead: _ReadAheadQueue) ->
             os.close(descriptor)
 
 
-def _unreadable(file: Path, error: Exception) -> CommandError:
+def _read_error(file: Path, error: Exception) -> CommandError:
     reason = error.strerror if isinstance(error, OSError) else None
     return CommandError(f"{file} cannot be read: {reason or error}", code=ExitCode.USAGE)

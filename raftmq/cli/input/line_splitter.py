@@ -65,7 +65,7 @@ class ReadOptions:
     """Whether the files have a text format, which is JSON or CSV."""
 
 
-def encoding_of(name: str) -> str:
+def canonical_encoding(name: str) -> str:
     """Return the canonical name of a text encoding. Raises LookupError if it is unknown or not a text encoding."""
     with contextlib.suppress(UnicodeError):
         b"x".decode(name)
@@ -75,12 +75,12 @@ def encoding_of(name: str) -> str:
     return codec.removesuffix("-sig")
 
 
-def bytes_of(argument: str) -> bytes:
+def argument_bytes(argument: str) -> bytes:
     """Return the original bytes of a command-line argument, undoing Python's surrogate escapes for invalid UTF-8."""
     return argument.encode(errors="surrogateescape")
 
 
-def shown(names: Iterable[str]) -> str:
+def format_names(names: Iterable[str]) -> str:
     """Format column or field names for an error message.
 
     Names with commas or control characters are quoted and escaped, and the text is cut off after 500 characters.
@@ -89,7 +89,7 @@ def shown(names: Iterable[str]) -> str:
     return text if len(text) <= SHOWN_MAX else f"{text[:SHOWN_MAX]}..."
 
 
-def text_of(line: bytes) -> str:
+def decode_line(line: bytes) -> str:
     """Decode a line as UTF-8. On failure, raise RowError that shows how the line reads in Windows cp1252."""
     try:
         return line.decode()
@@ -110,7 +110,7 @@ def check_utf8(lines: list[bytes], before: int) -> None:
     except UnicodeDecodeError as error:
         at = error.object.count(b"\n", 0, error.start)
         try:
-            text_of(lines[at])
+            decode_line(lines[at])
         except RowError as fault:
             fault.line = before + at + 1
             raise
@@ -154,17 +154,17 @@ class Lines:
                 return
             chunk = self._head
             self._head = b""
-        yield from self._cut(chunk, final=False)
+        yield from self._split_lines(chunk, final=False)
 
     def end(self) -> Iterator[list[bytes]]:
         """Yield the last line, at the end of the file, if it has no line end. Raises RowError."""
         if not self._begun:
             self._begin(final=True)
-        yield from self._cut(self._head, final=True)
+        yield from self._split_lines(self._head, final=True)
         if self._rest:
             if self._number == 0 and not self._reading.is_text and not self._reading.exact:
                 self._report_lone_cr()
-            yield self._finished([bytes(self._rest)], final=True)
+            yield self._normalize_lines([bytes(self._rest)], final=True)
 
     # -- encoding ----------------------------------------------------------------------------------------------------
 
@@ -187,7 +187,7 @@ class Lines:
                 codec = _MARKS[mark]
             codec = {"utf-16": "utf-16-le", "utf-32": "utf-32-le"}.get(codec, codec)
         elif reading.is_text:
-            codec = codec or self._of_unmarked(head)
+            codec = codec or self._detect_encoding(head)
         elif mark and mark != UTF8_MARK:
             is_meant = _is_text(head[len(mark) :], codec, final=final)
             if is_meant is None:
@@ -206,7 +206,7 @@ class Lines:
         self._begun = True
         return True
 
-    def _of_unmarked(self, head: bytes) -> str:
+    def _detect_encoding(self, head: bytes) -> str:
         """Detect the encoding of text without a byte order mark, with "" for UTF-8. Raises RowError for an archive.
 
         UTF-16 is recognized by its NUL bytes, since each Latin letter has one.
@@ -221,7 +221,7 @@ class Lines:
             self._note(f"read as {codec.upper()}: every other byte is 0")
         return codec
 
-    def _decoded(self, chunk: bytes, *, final: bool) -> tuple[bytes, RowError | None]:
+    def _decode_chunk(self, chunk: bytes, *, final: bool) -> tuple[bytes, RowError | None]:
         """Return a chunk as UTF-8, up to the first bytes that cannot be decoded, and the error for these bytes."""
         if self._decoder is None:
             return chunk, None
@@ -233,12 +233,12 @@ class Lines:
 
     # -- line ends ---------------------------------------------------------------------------------------------------
 
-    def _cut(self, chunk: bytes, *, final: bool) -> Iterator[list[bytes]]:
-        chunk, fault = self._decoded(chunk, final=final)
+    def _split_lines(self, chunk: bytes, *, final: bool) -> Iterator[list[bytes]]:
+        chunk, fault = self._decode_chunk(chunk, final=final)
         searched = len(self._rest)
         self._rest += chunk  # search only new bytes, because a long line arrives in many chunks
         if self._end is None:
-            self._end = _line_end(self._rest, self._searched, final=final or fault is not None)
+            self._end = _detect_line_ending(self._rest, self._searched, final=final or fault is not None)
             if kept := chunk.rstrip(b"\r"):
                 self._searched = searched + len(kept)
             searched = 0
@@ -247,7 +247,7 @@ class Lines:
         if self._end and self._rest.find(self._end, searched) >= 0:
             *lines, rest = bytes(self._rest).split(self._end)
             self._rest = bytearray(rest)
-            finished = self._finished(lines)
+            finished = self._normalize_lines(lines)
             self._number += len(lines)
             yield finished
         if fault is not None:
@@ -256,7 +256,7 @@ class Lines:
         if len(self._rest) > LINE_BYTES_MAX:
             raise RowError(f"the line has more than {LINE_BYTES_MAX:,} bytes", self._number + 1)
 
-    def _finished(self, lines: list[bytes], *, final: bool = False) -> list[bytes]:
+    def _normalize_lines(self, lines: list[bytes], *, final: bool = False) -> list[bytes]:
         if self._drops_cr is None and not final:
             self._drops_cr = self._is_cr_lf(lines[0])
         if self._is_marked and not self._reading.is_text:  # concatenated files each have a byte order mark
@@ -300,7 +300,7 @@ def _is_text(head: bytes, codec: str, *, final: bool) -> bool | None:
     return False if final or len(head) > HEAD_BYTES_MAX else None
 
 
-def _line_end(text: bytearray, searched: int, *, final: bool) -> bytes | None:
+def _detect_line_ending(text: bytearray, searched: int, *, final: bool) -> bytes | None:
     """Detect the line ending (LF or CR) of a JSON or CSV file from its first line, or return None if that is
     incomplete.
 

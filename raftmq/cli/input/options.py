@@ -10,7 +10,7 @@ from typing import Annotated, NamedTuple
 import typer
 
 from raftmq.cli.input.csv_quoting import Quoting
-from raftmq.cli.input.line_splitter import ReadOptions, bytes_of, encoding_of
+from raftmq.cli.input.line_splitter import ReadOptions, argument_bytes, canonical_encoding
 from raftmq.cli.time_options import When, when_option
 from raftmq.client import NewRecord
 
@@ -61,10 +61,10 @@ ExactOption = Annotated[
 ]
 
 
-def reading_of(encoding: str | None, *, exact: bool = False, is_text: bool = False) -> ReadOptions:
+def build_read_options(encoding: str | None, *, exact: bool = False, is_text: bool = False) -> ReadOptions:
     """Build `ReadOptions` from the command-line options. Raises BadParameter."""
     try:
-        return ReadOptions(None if encoding is None else encoding_of(encoding), exact=exact, is_text=is_text)
+        return ReadOptions(None if encoding is None else canonical_encoding(encoding), exact=exact, is_text=is_text)
     except (LookupError, ValueError):
         raise typer.BadParameter(
             f"unknown encoding '{encoding}'; common ones are utf-8, utf-16, cp1252, cp1250, latin-1 and shift_jis",
@@ -72,7 +72,7 @@ def reading_of(encoding: str | None, *, exact: bool = False, is_text: bool = Fal
         ) from None
 
 
-def delimiter_of(text: str | None) -> str | None:
+def parse_delimiter(text: str | None) -> str | None:
     """Parse --delimiter. Raises BadParameter."""
     if text is None:
         return None
@@ -102,7 +102,9 @@ class Extras(NamedTuple):
 
     def times(self, now_ms: int) -> tuple[int, int]:
         """Return `deliver_at_ms` and `expires_at_ms`, each of which is 0 if it is not set."""
-        deliver_at, expires_at = [0 if when is None else when.at(now_ms) for when in (self.deliver_at, self.expires_at)]
+        deliver_at, expires_at = [
+            0 if when is None else when.to_unix_ms(now_ms) for when in (self.deliver_at, self.expires_at)
+        ]
         return deliver_at, expires_at
 
 
@@ -137,7 +139,7 @@ class ExtrasOptions:
         ),
     ] = None
 
-    def parsed(self) -> Extras:
+    def parse(self) -> Extras:
         """Parse the options. Raises typer.BadParameter."""
         times = when_option(self.deliver_at, "--deliver-at"), when_option(self.expires_at, "--expires-at")
         return Extras(parse_headers(self.header), *times, self.priority)
@@ -150,5 +152,5 @@ def parse_headers(options: Iterable[str] | None) -> list[tuple[str, bytes]]:
         name, separator, value = text.partition("=")
         if not name or not separator:
             raise typer.BadParameter(f"{text!r} is not in the form NAME=VALUE", param_hint="--header")
-        pairs.append((name, bytes_of(value)))
+        pairs.append((name, argument_bytes(value)))
     return pairs

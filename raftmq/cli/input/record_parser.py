@@ -9,7 +9,15 @@ from typing import Literal, NamedTuple
 
 from raftmq.cli.input.csv_quoting import Quoting
 from raftmq.cli.input.csv_reader import CsvTable
-from raftmq.cli.input.line_splitter import UTF8_MARK, Note, ReadOptions, RowError, bytes_of, shown, text_of
+from raftmq.cli.input.line_splitter import (
+    UTF8_MARK,
+    Note,
+    ReadOptions,
+    RowError,
+    argument_bytes,
+    decode_line,
+    format_names,
+)
 from raftmq.common.frozen_dataclass import frozen
 
 Row = tuple[bytes | None, bytes | None]
@@ -54,12 +62,14 @@ class Input:
                 return Parser(lambda line: _json_rows(line, self.key, exact=exact))
             case "csv":
                 table = CsvTable(self.key, self.delimiter, quoting=self.quoting, exact=exact, note=note)
-                return Parser(lambda line: _csv_rows(table, table.take(line)), lambda: _csv_rows(table, table.end()))
+                return Parser(
+                    lambda line: _csv_rows(table, table.feed_line(line)), lambda: _csv_rows(table, table.end())
+                )
 
 
-def separator_of(text: str) -> bytes:
+def parse_separator(text: str) -> bytes:
     r"""Parse ``--key-separator``: ``\t`` is a tab, as in other tools."""
-    return bytes_of(text.replace("\\t", "\t"))
+    return argument_bytes(text.replace("\\t", "\t"))
 
 
 def split(line: bytes, separator: bytes) -> Row:
@@ -76,26 +86,26 @@ def json_fields(line: bytes) -> dict[str, object]:
     try:
         fields = json.loads(line)
     except UnicodeDecodeError:
-        text_of(line)  # raises a descriptive error
+        decode_line(line)  # raises a descriptive error
         raise
     except ValueError as error:
         if line.startswith(b"["):
-            raise _array() from None
+            raise _json_array_error() from None
         goes_on = line.startswith(b"{") and isinstance(error, json.JSONDecodeError) and error.pos >= len(error.doc) - 1
         hint = "; each object must be on one line: convert the file with jq -c . FILE" if goes_on else ""
         raise RowError(f"invalid JSON ({error}){hint}") from None
     if isinstance(fields, list):
-        raise _array()
+        raise _json_array_error()
     if not isinstance(fields, dict):
         raise RowError("each line must be a JSON object")
     return fields
 
 
-def _array() -> RowError:
+def _json_array_error() -> RowError:
     return RowError("found an array, but each line must be a JSON object: convert the file with jq -c '.[]' FILE")
 
 
-def _key(value: object) -> bytes | None:
+def _to_record_key(value: object) -> bytes | None:
     """Convert a field to a record key. Text is unchanged, null means no key, and other values are encoded as JSON."""
     if value is None:
         return None
@@ -117,8 +127,8 @@ def _json_rows(line: bytes, key: str | None, *, exact: bool) -> list[Row]:
     if key is None:
         return [(None, line)]
     if key not in fields:
-        raise RowError(f"there is no field '{key}' among {shown(fields)}")
-    return [(_key(fields[key]), line)]
+        raise RowError(f"there is no field '{key}' among {format_names(fields)}")
+    return [(_to_record_key(fields[key]), line)]
 
 
 def _csv_rows(table: CsvTable, rows: list[dict[str, str]]) -> list[Row]:

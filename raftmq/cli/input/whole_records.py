@@ -35,7 +35,7 @@ async def read_records(files: Sequence[Path], *, quiet: bool = False) -> AsyncIt
                     if line.strip():
                         yield parse(line)
                 except RowError as error:
-                    raise line_reader.faulty(file, error, number) from None
+                    raise line_reader.report_row_errors(file, error, number) from None
 
 
 def parse(line: bytes) -> WholeRecord:
@@ -50,18 +50,22 @@ def parse(line: bytes) -> WholeRecord:
     ):
         raise RowError("headers must be a list of objects with a name and a value")
     return WholeRecord(
-        _bytes(fields, "value"),
-        _bytes(fields, "key"),
-        _number(fields, "partition"),
-        [(header["name"], _bytes(header, "value") or b"") for header in headers if header["name"] not in SEAL_HEADERS],
-        _number(fields, "timestamp_ms") or None,
-        _number(fields, "deliver_at_ms") or 0,
-        _number(fields, "expires_at_ms") or 0,
-        _number(fields, "priority") or 0,
+        _bytes_field(fields, "value"),
+        _bytes_field(fields, "key"),
+        _integer_field(fields, "partition"),
+        [
+            (header["name"], _bytes_field(header, "value") or b"")
+            for header in headers
+            if header["name"] not in SEAL_HEADERS
+        ],
+        _integer_field(fields, "timestamp_ms") or None,
+        _integer_field(fields, "deliver_at_ms") or 0,
+        _integer_field(fields, "expires_at_ms") or 0,
+        _integer_field(fields, "priority") or 0,
     )
 
 
-def _bytes(fields: dict[str, Any], name: str) -> bytes | None:
+def _bytes_field(fields: dict[str, Any], name: str) -> bytes | None:
     text = fields.get(name)
     encoded = fields.get(f"{name}_base64")
     try:
@@ -72,7 +76,7 @@ def _bytes(fields: dict[str, Any], name: str) -> bytes | None:
         raise RowError(f"{name} must be a string, and {name}_base64 must be valid Base64") from None
 
 
-def _number(fields: dict[str, Any], name: str) -> int | None:
+def _integer_field(fields: dict[str, Any], name: str) -> int | None:
     value = fields.get(name)
     if value is None or type(value) is int:
         return value

@@ -34,7 +34,7 @@ RETRY_AFTER_S_MAX = 3_600
 
 
 @dataclass(frozen=True, slots=True)
-class Result:
+class PushResult:
     """The result of one request. `status` is 0 if no response arrived."""
 
     status: int
@@ -93,7 +93,7 @@ class Endpoint:
     async def __aexit__(self, *_: object) -> None:
         await self._session.close()
 
-    async def post(self, body: bytes, headers: Mapping[str, str]) -> Result:
+    async def post(self, body: bytes, headers: Mapping[str, str]) -> PushResult:
         """Send one request, without following a redirect. The timeout includes name resolution and TLS."""
         status_line.forget()
         tls = self._tls.current()  # the pool reuses only connections that were made with the same context
@@ -103,20 +103,20 @@ class Endpoint:
                     self._url, data=body, headers=headers, allow_redirects=False, ssl=tls
                 )
         except (aiohttp.ClientError, OSError) as error:
-            if status := status_line.received():
-                return Result(status, f"HTTP {status}")
+            if status := status_line.last_response_status():
+                return PushResult(status, f"HTTP {status}")
             if isinstance(error, TimeoutError):
-                return Result(0, f"no response within {format_duration(self._timeout_ms, 'ms')}")
-            return Result(0, _kind_of(error))
+                return PushResult(0, f"no response within {format_duration(self._timeout_ms, 'ms')}")
+            return PushResult(0, _classify_error(error))
         async with response:
             with suppress(aiohttp.ClientError, HttpProcessingError, OSError, EOFError):  # the status has decided
                 async with asyncio.timeout(RESPONSE_BODY_S):
                     await response.content.readexactly(RESPONSE_BYTES_MAX)
         wait_ms = retry_after_ms(response.headers.get("retry-after", ""), time.time())
-        return Result(response.status, f"HTTP {response.status}", wait_ms)
+        return PushResult(response.status, f"HTTP {response.status}", wait_ms)
 
 
-def _kind_of(error: Exception) -> str:
+def _classify_error(error: Exception) -> str:
     match error:
         case aiohttp.ClientConnectorCertificateError(certificate_error=ssl.SSLCertVerificationError() as cause):
             return f"the certificate is not trusted: {cause.verify_message}"

@@ -24,15 +24,17 @@ async def check_group(client: Client, topic: str, group: str, *, creates: bool) 
         (candidate for candidate in await client.queues.list_groups(topic) if candidate.group == group), None
     )
     if description is None and not creates:
-        raise missing_group(topic, group)
+        raise missing_group_error(topic, group)
     description = description or await _create(client, topic, group)
     if 0 <= (span_ms := retry_span_ms(description)) < SHORT_RETRIES_MS:
         command = join(("raftmq", "queue", "set", topic, group, *RETRY_FOR_DAYS))
         span = format_duration(round(span_ms, -3), "ms")
-        output.notice(f"a message that keeps failing is given up after about {span}; to retry for days, run: {command}")
+        output.print_notice(
+            f"a message that keeps failing is given up after about {span}; to retry for days, run: {command}"
+        )
 
 
-def missing_group(topic: str, group: str) -> CommandError:
+def missing_group_error(topic: str, group: str) -> CommandError:
     command = join(("raftmq", "queue", "create", topic, group, "start=latest", *RETRY_FOR_DAYS))
     return CommandError(
         f"topic {topic} has no queue group {group}", hint=f"create it with: {command}", code=ExitCode.REFUSED
@@ -61,7 +63,7 @@ async def _create(client: Client, topic: str, group: str) -> QueueGroupDescripti
         timeout_ms=CREATE_MS,
     )
     backlog = sum(counts.backlog for counts in partitions)
-    output.notice(
+    output.print_notice(
         f"created the queue group {group}, which starts with the {backlog:,} messages that the topic already has; "
         "--no-create prevents that"
     )

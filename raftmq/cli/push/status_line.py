@@ -58,7 +58,7 @@ def forget() -> None:
     _head.set(b"")
 
 
-def received() -> int:
+def last_response_status() -> int:
     """Return the status of the current task's latest request, or 0 if none has arrived."""
     match = _STATUS.match(_head.get())
     return int(match[1]) if match else 0

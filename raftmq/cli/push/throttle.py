@@ -27,7 +27,7 @@ class Throttle:
         self._started_at = self._slowed_at = self._paused_until = -math.inf
         self._successes = 0
 
-    async def turn(self, not_before: float = -math.inf) -> float | None:
+    async def wait_for_turn(self, not_before: float = -math.inf) -> float | None:
         """Wait until a request may start, and return that loop time. Return None once `stop` is set."""
         await self._sleep_until(not_before)
         async with self._line:
@@ -36,14 +36,14 @@ class Throttle:
             self._started_at = self._loop.time()
             return None if self._stop.is_set() else self._started_at
 
-    def succeeded(self, started_at: float) -> None:
+    def note_success(self, started_at: float) -> None:
         self._pause_s = 0.0
         if self._interval_s and started_at > self._slowed_at:
             self._successes += 1
             shorter_s = self._interval_s * RECOVERY**self._successes
             self._interval_s = shorter_s if shorter_s >= INTERVAL_S_MIN else 0.0
 
-    def overloaded(self, started_at: float, wait_s: float) -> None:
+    def note_overload(self, started_at: float, wait_s: float) -> None:
         """Slow down, and start no request for `wait_s`. Requests that were in flight together count as one sign."""
         now = self._loop.time()
         if started_at > self._slowed_at:

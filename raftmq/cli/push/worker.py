@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from http import HTTPStatus
 
 from raftmq.cli import output
-from raftmq.cli.push.endpoint import Endpoint, Result
+from raftmq.cli.push.endpoint import Endpoint, PushResult
 from raftmq.cli.push.signing import AuthorizationFile, SigningSecrets, headers_of
 from raftmq.cli.push.throttle import Throttle
 from raftmq.client import Client
@@ -52,11 +52,11 @@ class Backoff:
         async with self._looking_up:
             if time.monotonic() >= self._expires:
                 with suppress(RaftmqError):
-                    await self._look_up()
+                    await self._refresh_settings()
                 self._expires = time.monotonic() + SETTINGS_S
         return self._settings.backoff_ms(failures, random.getrandbits(64))
 
-    async def _look_up(self) -> None:
+    async def _refresh_settings(self) -> None:
         for description in await self._client.queues.list_groups(self._topic, timeout_ms=LOOK_UP_MS):
             if description.group == self._group:
                 self._settings = backoff_of(description)
@@ -119,20 +119,20 @@ class Pusher:
         end = "it will be retried" if is_retried else "it has reached the queue's attempt limit"
         _log.warning("%s failed in attempt %d (%s): %s", message.delivery, message.attempt, result.description, end)
 
-    async def _post_when_accepted(self, message: QueueMessage) -> Result | None:
+    async def _post_when_accepted(self, message: QueueMessage) -> PushResult | None:
         """Post a message, and repeat that while the receiver is overloaded. Return None if the worker stops first."""
         pauses_s = iter(GATEWAY_PAUSES_S)
         not_before = -math.inf
-        while (started_at := await self._throttle.turn(not_before)) is not None:
+        while (started_at := await self._throttle.wait_for_turn(not_before)) is not None:
             headers = headers_of(message, self.secrets.current(), int(time.time()), self.content_type)
             if self.authorization is not None:
                 headers["authorization"] = self.authorization.current()[0].decode()
             result = await self.endpoint.post(message.value or b"", headers)
             if result.is_success:
-                self._throttle.succeeded(started_at)
+                self._throttle.note_success(started_at)
             if result.status not in OVERLOADED:
                 return result
-            self._throttle.overloaded(started_at, result.retry_after_ms / 1000)
+            self._throttle.note_overload(started_at, result.retry_after_ms / 1000)
             if result.status != HTTPStatus.TOO_MANY_REQUESTS and not result.retry_after_ms:
                 if (pause_s := next(pauses_s, None)) is None:
                     return result
@@ -156,6 +156,8 @@ class RateLimitedLog(logging.Handler):
             self._lines = 0
         self._lines += 1
         if self._lines <= LINES_PER_MINUTE:
-            output.notice(record.getMessage())
+            output.print_notice(record.getMessage())
         elif self._lines == LINES_PER_MINUTE + 1:
-            output.notice("further warnings are omitted for up to a minute; 'raftmq queue describe' counts failures")
+            output.print_notice(
+                "further warnings are omitted for up to a minute; 'raftmq queue describe' counts failures"
+            )

@@ -81,7 +81,7 @@ class BlockingTransaction(Facade[Transaction]):
                 "priority": priority,
             }
         record = (value, key, partition, headers, timestamp_ms)
-        self._posts.append(_PostedRecord(producer, producer._present_context(), record, schedule))
+        self._posts.append(_PostedRecord(producer, producer._capture_context(), record, schedule))
         if len(self._posts) == 1:  # if two threads both wake it, or neither does, `_drain_posted` recovers
             self._thread.soon(self._start_pump)
         elif len(self._posts) > POSTED_MAX:
@@ -90,7 +90,7 @@ class BlockingTransaction(Facade[Transaction]):
     def ack(self, message: BlockingMessage | QueueMessage) -> None:
         """Acknowledge a queue message as part of this transaction. See `Transaction.ack`."""
         self._expect_open()
-        self._inner._take(message.inner if isinstance(message, BlockingMessage) else message)
+        self._inner._add_message(message.inner if isinstance(message, BlockingMessage) else message)
 
     def _expect_open(self) -> None:
         if not self._open:
@@ -99,7 +99,7 @@ class BlockingTransaction(Facade[Transaction]):
     def __exit__(self, *raised: Any) -> None:
         self._open = False
         if self._client_thread.is_here:
-            self._client_thread.run(self._leave(*raised))
+            self._client_thread.run(self._end_transaction(*raised))
 
     # -- on the client's thread
 
@@ -125,7 +125,7 @@ class BlockingTransaction(Facade[Transaction]):
             assert self._pump is not None
             await asyncio.wait({self._pump})
 
-    async def _leave(self, *raised: Any) -> None:
+    async def _end_transaction(self, *raised: Any) -> None:
         error = raised[1]
         try:
             if error is None:

@@ -59,7 +59,7 @@ class GroupSettings:
 
 
 @dataclass(slots=True)
-class Owned:
+class OwnedPartition:
     """The state of a partition that is assigned to this consumer group member."""
 
     key: Partition
@@ -82,7 +82,7 @@ class Owned:
     """In commit mode "before", the committed offset. Only records below it may be returned to the application."""
     committed: int = -1
     """The committed offset when this member lost the partition, or -1 if there was none."""
-    former: Owned | None = None
+    former: OwnedPartition | None = None
     """The partition's state when this member last lost it. No offset has been committed since."""
     held: int | None = None
     """The records from this offset on belong to an open transaction."""
@@ -94,7 +94,7 @@ class Owned:
         """
         return self.done if self.held is None else self.held
 
-    def stays(self, wanted: int | None) -> bool:
+    def is_retained(self, wanted: int | None) -> bool:
         """Return whether this consumer keeps the partition: it is still assigned, and no revocation has started.
 
         `wanted` is the topic id if the partition is currently assigned. Once a revocation has started, it is completed,
@@ -102,7 +102,7 @@ class Owned:
         """
         return not self.is_leaving and self.topic_id == wanted
 
-    def after_next(self) -> int:
+    def offset_after_next(self) -> int:
         """Return the offset to resume from once the next fetched record is processed. After a batch's last record, this
         is the batch's end offset.
         """
@@ -133,7 +133,7 @@ class Owned:
         self.pending.extend(batch.records)
         return True
 
-    def go_on_from(self, former: Owned) -> None:
+    def resume_from(self, former: OwnedPartition) -> None:
         """Skip the records that this consumer had already processed when it was last assigned this partition."""
         self.former = former
         self.done = max(self.done, former.settled)
@@ -171,7 +171,10 @@ class Pauses:
 
 
 def expect_read(
-    partitions: Iterable[Partition], owned: Mapping[Partition, Owned], hand: Owned | None, topic_ids: Assignment
+    partitions: Iterable[Partition],
+    owned: Mapping[Partition, OwnedPartition],
+    hand: OwnedPartition | None,
+    topic_ids: Assignment,
 ) -> None:
     """Check that this consumer group member may commit offsets for `partitions`. Raises StaleMember if one is not
     assigned to it.
@@ -212,7 +215,7 @@ async def _bounds(
     return bounds, None
 
 
-async def ends_of(router: Router, settings: GroupSettings, topics: Iterable[str]) -> Ends:
+async def high_watermarks(router: Router, settings: GroupSettings, topics: Iterable[str]) -> Ends:
     """Return the current high watermarks of the partitions of `topics`. Raises UnknownTopic."""
     await router.refresh_quietly()  # otherwise an unknown partition would be mistaken for one that is created later
     ends: dict[int, dict[int, int | None]] = {}
@@ -339,9 +342,9 @@ class Commits:
         Raises the coordinator's error, such as UnknownMember.
         """
         self._topic_ids.update(partitions)
-        await self._learn(partitions)
+        await self._fetch_committed(partitions)
 
-    async def _learn(self, partitions: Assignment) -> None:
+    async def _fetch_committed(self, partitions: Assignment) -> None:
         request = groups_pb2.FetchOffsetsRequest(
             group=self._calls.group,
             topics=to_proto(partitions.items()),
@@ -368,7 +371,7 @@ class Commits:
         If `only_advances` is False, the application chose the offsets. All are then sent, so that the coordinator
         rejects those that go backwards.
         """
-        beside = _of_each(metadata, offsets)
+        beside = _metadata_by_partition(metadata, offsets)
         topic_ids = {key: self._topic_ids.get(key, 0) for key in offsets}
         # Read these before waiting for the lock. Afterwards, this consumer may be a new member that never read
         # `offsets`.
@@ -395,14 +398,14 @@ class Commits:
                 with self._reporting_eviction(member_id):
                     refused = await _send_commit(self._calls, request, self._timeout_ms)
             except PreconditionFailed as error:
-                if not only_advances or not _goes_back(error):
+                if not only_advances or not _is_backward_commit(error):
                     raise
                 refused = dict.fromkeys(wanted, error)
             self.committed.update({key: offset for key, offset in wanted.items() if key not in refused})
-            if only_advances and any(map(_goes_back, refused.values())):
+            if only_advances and any(map(_is_backward_commit, refused.values())):
                 # An earlier commit was applied but its response was lost, so these offsets are committed.
-                await self._learn({key: topic_ids[key] for key in refused})
-                refused = {key: error for key, error in refused.items() if not _goes_back(error)}
+                await self._fetch_committed({key: topic_ids[key] for key in refused})
+                refused = {key: error for key, error in refused.items() if not _is_backward_commit(error)}
             return refused
 
     async def commit_in(self, transaction: types_pb2.Transaction, offsets: Mapping[Partition, int]) -> None:
@@ -419,7 +422,7 @@ class Commits:
             with self._reporting_eviction(request.member_id):
                 raise_first(await _send_commit(self._calls, request, self._timeout_ms))
 
-    async def commit_afterwards(self, left: Collection[Owned]) -> None:
+    async def commit_afterwards(self, left: Collection[OwnedPartition]) -> None:
         """Commit the processed offsets after this consumer has left its consumer group. A partition is skipped if
         another consumer has committed an offset for it since.
 
@@ -442,7 +445,7 @@ class Commits:
             commit = groups_pb2.CommitOffsetsRequest(group=self._calls.group, offsets=offsets)
             await _send_commit(self._calls, commit, AFTERWARDS_MS)
 
-    async def keep(self, done: Callable[[], Mapping[Partition, int]], interval_ms: int) -> None:
+    async def run_auto_commit(self, done: Callable[[], Mapping[Partition, int]], interval_ms: int) -> None:
         """Run the auto-commit loop, which commits the offsets that `done` returns every `interval_ms`.
 
         After a retriable error, the next commit tries again. Other errors are raised.
@@ -465,7 +468,7 @@ class Commits:
         try:
             yield
         except (UnknownMember, FencedMember):
-            self._membership.refused(member_id)
+            self._membership.on_member_rejected(member_id)
             raise
 
 
@@ -486,7 +489,7 @@ async def commit_outside(
     topic_ids = topic_ids_of(offsets)
     offsets = offsets_of(offsets)
     expect_offsets_of(metadata, offsets)
-    beside = _of_each(metadata, offsets)
+    beside = _metadata_by_partition(metadata, offsets)
     request = groups_pb2.CommitOffsetsRequest(
         group=calls.group, offsets=_to_commit(offsets, beside, topic_ids), transaction=transaction
     )
@@ -521,7 +524,7 @@ async def _commit_as_readers(
     group = await calls.call(rpc_methods.DESCRIBE_CONSUMER_GROUP, request, timeout_ms=timeout_ms)
     readers = {(described.topic, described.partition): described.member_id for described in group.partitions}
     read = {topic for member in group.members for topic in member.topics}
-    beside = _of_each(metadata, offsets)
+    beside = _metadata_by_partition(metadata, offsets)
     refused: dict[Partition, RaftmqError] = {}
     shares: dict[str, dict[Partition, int]] = {}
     for key, offset in offsets.items():
@@ -557,7 +560,7 @@ def raise_first(refused: Mapping[Partition, RaftmqError]) -> None:
         raise error
 
 
-def _of_each(metadata: CommitMetadata, offsets: Mapping[Partition, int]) -> dict[Partition, str]:
+def _metadata_by_partition(metadata: CommitMetadata, offsets: Mapping[Partition, int]) -> dict[Partition, str]:
     """Return the metadata of each partition that has any. Raises InvalidArgument if a text is too long."""
     if isinstance(metadata, str):
         beside = dict.fromkeys(offsets, metadata) if metadata else {}
@@ -569,7 +572,7 @@ def _of_each(metadata: CommitMetadata, offsets: Mapping[Partition, int]) -> dict
     return beside
 
 
-def _goes_back(error: RaftmqError) -> bool:
+def _is_backward_commit(error: RaftmqError) -> bool:
     """Return whether a commit was rejected because the consumer group has already committed a higher offset."""
     return "committed_offset" in error.metadata
 

@@ -12,10 +12,10 @@ from dataclasses import dataclass
 from itertools import islice, repeat
 from typing import Literal
 
-from raftmq.client._net.connection import Load
-from raftmq.client._net.protobuf_conversion import checked, in_range
+from raftmq.client._net.connection import CallSize
+from raftmq.client._net.protobuf_conversion import in_range, validating_constructor
 from raftmq.client._net.router import Router
-from raftmq.client.retry import may_retry_read, past_quotas
+from raftmq.client.retry import may_retry_read, retry_while_throttled
 from raftmq.client.types import ConsumedBatch, ConsumedRecord, Isolation, make_rows, record_class
 from raftmq.common import rpc_methods
 from raftmq.core.records.batch import FLAG_CONTROL
@@ -147,7 +147,7 @@ class PartitionFetcher:
         self._task: asyncio.Task[None] | None = None
 
     @property
-    def finished(self) -> bool:
+    def is_finished(self) -> bool:
         """Whether all records up to the end offset have been fetched and passed to the consumer."""
         return self._end is not None and self._fetch_offset >= self._end and not self._ready
 
@@ -213,16 +213,16 @@ class PartitionFetcher:
 
     async def _fetch(self) -> broker_pb2.FetchResponse:
         try:
-            return await past_quotas(
+            return await retry_while_throttled(
                 lambda: self._router.policy.call(
                     self._fetch_once, self._may_retry, timeout_ms=self._settings.unavailable_timeout_ms
                 )
             )
         except OffsetOutOfRange as error:
-            return self._after_trim(error)
+            return self._skip_to_log_start(error)
 
     async def _fetch_once(self) -> broker_pb2.FetchResponse:
-        request = checked(broker_pb2.FetchRequest)(
+        request = validating_constructor(broker_pb2.FetchRequest)(
             kafka_batches=True,
             topic=self.topic,
             partition=self.partition,
@@ -243,7 +243,7 @@ class PartitionFetcher:
                 request,
                 timeout_ms=wait_ms + ANSWER_MARGIN_MS,
                 rack=self._settings.rack,
-                load=Load(received=self._fetch_bytes),
+                load=CallSize(received=self._fetch_bytes),
             )
         self._took_s = loop.time() - began
         self._is_idle = response.next_offset == request.offset
@@ -276,7 +276,7 @@ class PartitionFetcher:
         finally:
             sentries.remove(post)
 
-    def _adapt(self, size: int) -> None:
+    def _adapt_fetch_size(self, size: int) -> None:
         """Adjust the byte limit of the next fetch to the connection's speed, after a response of `size` bytes.
 
         All partitions share the connection. On a slow one, small fetches let all of them make progress.
@@ -302,7 +302,7 @@ class PartitionFetcher:
             self._topic_id = max(self._topic_id, present)
         return 0 < self._topic_id < present
 
-    def _after_trim(self, error: OffsetOutOfRange) -> broker_pb2.FetchResponse:
+    def _skip_to_log_start(self, error: OffsetOutOfRange) -> broker_pb2.FetchResponse:
         """Skip to the log start offset if the records at the fetch offset were deleted, for example by retention.
 
         Raises `error` if the offset is out of range for another reason, or if `on_trimmed` does not allow skipping.
@@ -334,7 +334,7 @@ class PartitionFetcher:
             if batch is not None:
                 self._ready.append(batch)
                 self._ready_bytes += batch.size
-        self._adapt(fetched)
+        self._adapt_fetch_size(fetched)
         if response.next_offset != self._fetch_offset:
             raise DataLoss(
                 f"{self._name}: the response ends at offset {self._fetch_offset}, but gives {response.next_offset} as "
@@ -343,7 +343,7 @@ class PartitionFetcher:
             )
         self._on_change()
 
-    def _pass_over(self, offset: int) -> None:
+    def _skip_to(self, offset: int) -> None:
         """Advance the fetch position to `offset`, past offsets that consumers never see, such as transaction markers
         and aborted records. They count as processed once the record before them is.
         """
@@ -374,7 +374,7 @@ class PartitionFetcher:
         if offsets:
             next_offset = max(next_offset, offsets[-1] + 1)
         if header.flags & FLAG_CONTROL:
-            self._pass_over(next_offset)
+            self._skip_to(next_offset)
             return None
         low = self._fetch_offset
         high = next_offset if self._end is None else min(next_offset, self._end)

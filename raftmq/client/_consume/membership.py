@@ -72,7 +72,7 @@ class CoordinatorCalls:
         async def attempt() -> Reply:
             left_ms = max(1, int((deadline - asyncio.get_running_loop().time()) * 1000))
             try:
-                return await self.once(method, request, timeout_ms=min(left_ms, attempt_ms))
+                return await self.call_once(method, request, timeout_ms=min(left_ms, attempt_ms))
             except RaftmqError as error:
                 doubts.note(error)
                 raise
@@ -82,7 +82,7 @@ class CoordinatorCalls:
         except RaftmqError as error:
             raise doubts.of(error) from None
 
-    async def once(self, method: Method[Request, Reply], request: Request, *, timeout_ms: int) -> Reply:
+    async def call_once(self, method: Method[Request, Reply], request: Request, *, timeout_ms: int) -> Reply:
         """Make a call once, without retries."""
         channel = self._channel()
         try:
@@ -99,7 +99,7 @@ class CoordinatorCalls:
         metadata = self.router.metadata
         if self._node is not None and self._node in metadata.image.nodes:
             channel = metadata.node(self._node)
-            if not channel.avoided:
+            if not channel.is_avoided:
                 return channel
         return metadata.channels()[0]
 
@@ -140,8 +140,8 @@ class MemberSettings:
 class MembershipOwner(Protocol):
     """The non-blocking callbacks that notify a group consumer of new assignments, lost partitions and fatal errors."""
 
-    def _take_assignment(self, partitions: Assignment) -> None: ...
-    def _lose(self) -> None: ...
+    def _on_assignment(self, partitions: Assignment) -> None: ...
+    def _on_partitions_lost(self) -> None: ...
     def _fail(self, error: BaseException) -> None: ...
     def _read_now(self) -> Assignment: ...
 
@@ -170,7 +170,7 @@ class Membership:
         """When the heartbeat in flight was sent."""
         self._has_begun = asyncio.Event()
         self._excused = 0.0
-        """The time (`_began`) of the heartbeat that `catch_up` no longer waits for."""
+        """The time (`_began`) of the heartbeat that `allow_overdue_heartbeat` no longer waits for."""
         self._blocked_s = 0.0
         """For how many seconds the event loop was blocked, since the last heartbeat that was answered in time."""
         self._ended = 0.0
@@ -188,7 +188,7 @@ class Membership:
         """
         return self.epoch > 0 and asyncio.get_running_loop().time() < self._valid_until
 
-    async def valid(self) -> None:
+    async def wait_until_valid(self) -> None:
         """Wait until the consumer group session is valid or the membership has ended."""
         while not self.is_valid and not self._has_ended:
             self._renewed.clear()
@@ -199,7 +199,7 @@ class Membership:
         """Whether this member's session has expired, or may just have expired, because the event loop was blocked."""
         return self._has_overslept or self._late_s(None) * 1000 > self._settings.session_timeout_ms
 
-    async def catch_up(self) -> None:
+    async def allow_overdue_heartbeat(self) -> None:
         """Let an overdue heartbeat be sent after the application has blocked the event loop.
 
         Without this, no heartbeat would be sent between records, because iteration never waits while records are ready.
@@ -219,7 +219,7 @@ class Membership:
         """Send a heartbeat immediately, to report that the set of partitions that this member reads has changed."""
         self._changed.set()
 
-    def refused(self, member_id: str) -> None:
+    def on_member_rejected(self, member_id: str) -> None:
         """Handle a request that the coordinator rejected because `member_id` no longer belongs to the consumer group.
 
         Reading stops, and a heartbeat is sent immediately, whose response decides what happens next. Rejoining because
@@ -286,7 +286,7 @@ class Membership:
         is_joining = self.epoch == 0
         self._changed.clear()
         call = asyncio.ensure_future(
-            self._calls.once(rpc_methods.HEARTBEAT, self._request(), timeout_ms=self._wait_ms + ANSWER_MARGIN_MS)
+            self._calls.call_once(rpc_methods.HEARTBEAT, self._request(), timeout_ms=self._wait_ms + ANSWER_MARGIN_MS)
         )
         changed = asyncio.ensure_future(self._changed.wait())
         try:
@@ -380,7 +380,7 @@ class Membership:
         assigned = {(topic.topic, number): topic.topic_id for topic in response.assigned for number in topic.partitions}
         if assigned != self._assigned:
             self._assigned = assigned
-            self._owner._take_assignment(assigned)
+            self._owner._on_assignment(assigned)
 
     def _check_expiry(self) -> None:
         """Stop reading all partitions if the session may have expired, because other members may own them now.
@@ -406,7 +406,7 @@ class Membership:
         if self._assigned:
             self._log_reason()
         self._assigned = {}
-        self._owner._lose()
+        self._owner._on_partitions_lost()
 
     def _log_reason(self) -> None:
         session_ms = self._settings.session_timeout_ms

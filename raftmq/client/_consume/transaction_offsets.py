@@ -6,7 +6,7 @@ auto-commit them, and keeps their partitions for as long as a rebalance can wait
 
 from __future__ import annotations
 
-from raftmq.client._consume.commits import Owned
+from raftmq.client._consume.commits import OwnedPartition
 from raftmq.client._consume.membership import Partition
 from raftmq.errors import StaleMember
 
@@ -17,9 +17,9 @@ class TransactionReads:
     def __init__(self) -> None:
         self.ends: dict[Partition, int] = {}
         """The offset after the last consumed record, by partition."""
-        self._read: list[Owned] = []
+        self._read: list[OwnedPartition] = []
 
-    def add(self, owned: Owned, after: int) -> None:
+    def add(self, owned: OwnedPartition, after: int) -> None:
         """Record that the application has consumed a partition (`owned`) up to the offset `after`, exclusive, in this
         transaction.
         """

@@ -44,7 +44,7 @@ class ThreadPerCallExecutor(Executor):
         return result
 
 
-async def in_thread(work: Callable[[], R], pool: Executor) -> R:
+async def run_in_thread(work: Callable[[], R], pool: Executor) -> R:
     """Run `work` on a thread of `pool`, and return its result or raise its exception, including SystemExit.
 
     If the calling task is cancelled, `work` still runs to completion. The cancellation takes effect at the task's next
@@ -104,7 +104,7 @@ class ThreadedCallback:
 
     async def _on_thread(self, call: Callable[[], object]) -> object:
         try:
-            return await in_thread(call, self._pool)
+            return await run_in_thread(call, self._pool)
         except RuntimeError as error:
             if not str(error).startswith(_WITHOUT_LOOP):
                 raise

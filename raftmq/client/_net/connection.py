@@ -16,7 +16,7 @@ from raftmq.client._net.login import LoginCall, Metadata, Session
 from raftmq.client._produce.produce_stream import Abandon, Done, ProduceStream
 from raftmq.common import grpc_status, rpc_methods
 from raftmq.common.rpc import Method, StreamMethod
-from raftmq.common.tls.diagnosis import WRONG_PORT, obstacle
+from raftmq.common.tls.diagnosis import WRONG_PORT, find_tls_problem
 from raftmq.errors import InvalidArgument, Outcome, RaftmqError, TlsFailed, Unauthenticated, Unavailable, WrongPort
 from raftmq.v1 import access_pb2, broker_pb2
 
@@ -94,7 +94,7 @@ def _parse_address(text: str) -> Address:
     return Address(host, int(port))
 
 
-class Load(NamedTuple):
+class CallSize(NamedTuple):
     """The expected sizes of a request and its response, used to extend the call's timeout on slow connections."""
 
     sent: int = 0
@@ -125,14 +125,14 @@ class NodeChannel:
         self._avoid_until = 0.0
 
     @property
-    def avoided(self) -> bool:
+    def is_avoided(self) -> bool:
         """Whether the node failed within the last `AVOID_MS`, so that other nodes should be tried first."""
         return asyncio.get_running_loop().time() < self._avoid_until
 
-    def _failed(self) -> None:
+    def _note_failure(self) -> None:
         self._avoid_until = asyncio.get_running_loop().time() + AVOID_MS / 1000
 
-    def _unreachable(self, message: str) -> Unavailable:
+    def _unreachable_error(self, message: str) -> Unavailable:
         return Unavailable(message, outcome=Outcome.NOT_APPLIED, metadata={"host": self.address.host})
 
     def _open_stream(self) -> Any:
@@ -141,7 +141,7 @@ class NodeChannel:
 
     def _dial(self) -> Link:
         shown = None if self._credentials is None else self._credentials.pems
-        link = Link(self._open, CHANNEL_OPTIONS, self._lost, self._load_s)
+        link = Link(self._open, CHANNEL_OPTIONS, self._on_link_lost, self._load_s)
         link.shown = shown
         return link
 
@@ -150,7 +150,7 @@ class NodeChannel:
             return grpc.aio.insecure_channel(str(self.address), options=options)
         return self._credentials.dial(str(self.address), options)
 
-    def _link(self) -> Link:
+    def _acquire_link(self) -> Link:
         """Return a connection that is below its limit of concurrent calls, opening a new one if necessary.
 
         On a full connection, gRPC would queue the call while the call's timeout runs.
@@ -161,10 +161,10 @@ class NodeChannel:
         self._links.append(self._dial())
         return self._links[-1]
 
-    def _lost(self, link: Link) -> None:
-        self._failed()
+    def _on_link_lost(self, link: Link) -> None:
+        self._note_failure()
         for estimator in (self._sent, self._received):
-            estimator.doubt()
+            estimator.reset_estimate()
         self._replace(link)
 
     def _replace(self, link: Link) -> None:
@@ -178,7 +178,7 @@ class NodeChannel:
     def _load_s(self) -> float:
         return max(estimator.load_ms if estimator.is_known else 0 for estimator in (self._sent, self._received)) / 1000
 
-    async def _ready(self, link: Link, timeout_ms: int) -> int:
+    async def _wait_until_connected(self, link: Link, timeout_ms: int) -> int:
         """Wait until the connection is established, and return the milliseconds that remain of `timeout_ms`. Raises
         Unavailable (NOT_APPLIED) if connecting fails, or takes longer than `timeout_ms` or `CONNECT_TIMEOUT_MS`.
 
@@ -196,18 +196,18 @@ class NodeChannel:
             async with asyncio.timeout(limit_ms / 1000):
                 while state is not grpc.ChannelConnectivity.READY:
                     if state in (grpc.ChannelConnectivity.TRANSIENT_FAILURE, grpc.ChannelConnectivity.SHUTDOWN):
-                        raise self._unreachable(f"cannot connect to {self.address}")
+                        raise self._unreachable_error(f"cannot connect to {self.address}")
                     await channel.wait_for_state_change(state)
                     state = channel.get_state(try_to_connect=True)
         except TimeoutError:
-            self._failed()
-            raise self._unreachable(f"no connection to {self.address} within {limit_ms} ms") from None
+            self._note_failure()
+            raise self._unreachable_error(f"no connection to {self.address} within {limit_ms} ms") from None
         except Unavailable as error:
-            self._failed()
-            raise await self._explained(error, link) from None
+            self._note_failure()
+            raise await self._explain_connection_error(error, link) from None
         return max(1, timeout_ms - int((loop.time() - began) * 1000))
 
-    async def _explained(self, error: Unavailable, link: Link) -> Unavailable:
+    async def _explain_connection_error(self, error: Unavailable, link: Link) -> Unavailable:
         """Return the connection `error`, with the reason added if TLS or a wrong port is the cause."""
         credentials = self._credentials
         if credentials is not None:
@@ -219,14 +219,14 @@ class NodeChannel:
         if self._was_connected and credentials is None:
             return error
         pems = None if credentials is None else credentials.pems
-        reason = await asyncio.to_thread(obstacle, self.address.host, self.address.port, pems)
+        reason = await asyncio.to_thread(find_tls_problem, self.address.host, self.address.port, pems)
         if not reason:
             return error
         kind = WrongPort if reason == WRONG_PORT else TlsFailed
         return kind(f"{error.message}: {reason}", outcome=Outcome.NOT_APPLIED, metadata=error.metadata)
 
     async def call(
-        self, method: Method[Request, Response], request: Request, *, timeout_ms: int, load: Load | None = None
+        self, method: Method[Request, Response], request: Request, *, timeout_ms: int, load: CallSize | None = None
     ) -> Response:
         """Send one request without retries. Raises RaftmqError; a transport error has the outcome UNKNOWN.
 
@@ -250,12 +250,12 @@ class NodeChannel:
     async def _sign_in_again(self, rejected: Metadata | None, delay_s: float) -> bool:
         if delay_s:
             await asyncio.sleep(delay_s)
-        return await self._session.refused(rejected, self)
+        return await self._session.renew_after_rejection(rejected, self)
 
     async def _call(
-        self, method: Method[Request, Response], request: Request, timeout_ms: int, load: Load | None
+        self, method: Method[Request, Response], request: Request, timeout_ms: int, load: CallSize | None
     ) -> Response:
-        link = self._link()
+        link = self._acquire_link()
 
         def start(left_ms: int, more_ms: int) -> Awaitable[Response]:
             send: Any = link.receives() if method is rpc_methods.RECEIVE else link.on(method)
@@ -264,7 +264,7 @@ class NodeChannel:
             )
             return started
 
-        return await self._response(link, start, timeout_ms, load)
+        return await self._await_response(link, start, timeout_ms, load)
 
     async def login(
         self, talk: Callable[[LoginCall], Awaitable[access_pb2.Session]], *, timeout_ms: int
@@ -272,7 +272,7 @@ class NodeChannel:
         """Open a Login stream, let the function `talk` authenticate on it, and return the session. Raises
         RaftmqError.
         """
-        link = self._link()
+        link = self._acquire_link()
 
         async def start(left_ms: int, _more_ms: int) -> access_pb2.Session:
             call = link.on(rpc_methods.LOGIN)(timeout=left_ms / 1000)
@@ -281,10 +281,10 @@ class NodeChannel:
             finally:
                 call.cancel()
 
-        return await self._response(link, start, timeout_ms, None)
+        return await self._await_response(link, start, timeout_ms, None)
 
     async def produce(
-        self, request: broker_pb2.ProduceRequest, *, timeout_ms: int, load: Load | None = None
+        self, request: broker_pb2.ProduceRequest, *, timeout_ms: int, load: CallSize | None = None
     ) -> broker_pb2.ProduceResponse:
         """Send a Produce request without retries, on the gRPC stream that all producers of this channel share."""
 
@@ -296,11 +296,11 @@ class NodeChannel:
             await session.sign_in(self)
         for delay_s in session.retry_delays_s:
             try:
-                return await self._response(self._links[0], start, timeout_ms, load)
+                return await self._await_response(self._links[0], start, timeout_ms, load)
             except Unauthenticated:
                 if not await self._sign_in_again(self._shown_by_stream, delay_s):
                     raise
-        return await self._response(self._links[0], start, timeout_ms, load)
+        return await self._await_response(self._links[0], start, timeout_ms, load)
 
     def submit(self, request: broker_pb2.ProduceRequest, timeout_ms: int, done: Done) -> Abandon | None:
         """Send a small Produce request on the shared stream without creating a task, and pass the result to `done`.
@@ -309,20 +309,20 @@ class NodeChannel:
         """
         link = self._links[0]
 
-        def ended(result: broker_pb2.ProduceResponse | RaftmqError) -> None:
+        def on_result(result: broker_pb2.ProduceResponse | RaftmqError) -> None:
             is_heard = not (isinstance(result, RaftmqError) and grpc_status.is_bare(result))
             if not is_heard:
-                self._failed()
+                self._note_failure()
             link.end(is_heard=is_heard)
             done(result)
 
-        abandon = self._stream.submit(request, timeout_ms, ended) if self._session.is_signed_in else None
+        abandon = self._stream.submit(request, timeout_ms, on_result) if self._session.is_signed_in else None
         if abandon is not None:
             link.begin()
         return abandon
 
-    async def _response(
-        self, link: Link, start: Callable[[int, int], Awaitable[Response]], timeout_ms: int, load: Load | None
+    async def _await_response(
+        self, link: Link, start: Callable[[int, int], Awaitable[Response]], timeout_ms: int, load: CallSize | None
     ) -> Response:
         """Start a gRPC call with `start`, and wait for its response.
 
@@ -332,11 +332,11 @@ class NodeChannel:
         link.begin(timeout_ms / 1000 if more_ms else None)
         is_heard = False
         try:
-            left_ms = await self._ready(link, timeout_ms)
+            left_ms = await self._wait_until_connected(link, timeout_ms)
             if load is None:
                 response = await start(left_ms, 0)
             else:
-                response = await self._measured(start(left_ms, more_ms), load)
+                response = await self._measure_response(start(left_ms, more_ms), load)
             is_heard = True
             return response
         except grpc.aio.AioRpcError as rpc_error:
@@ -346,11 +346,11 @@ class NodeChannel:
             error = raftmq_error
             is_heard = not grpc_status.is_bare(error)
             if not is_heard:
-                self._failed()
+                self._note_failure()
         except (asyncio.CancelledError, grpc.aio.UsageError):  # UsageError: closed before the call could begin
             if is_cancelled():
                 raise
-            error = self._cut(link)
+            error = self._interrupted_error(link)
         finally:
             if load is not None:
                 self._sent.end(load.sent)
@@ -359,25 +359,25 @@ class NodeChannel:
         # Raise outside the handler, because chaining the gRPC error would only repeat its text.
         raise error
 
-    def _begin(self, load: Load, timeout_ms: int) -> int:
+    def _begin(self, load: CallSize, timeout_ms: int) -> int:
         """Count a call's request and response bytes as in flight, and return the extra timeout, in milliseconds, that
         transferring them requires.
         """
         more_ms = self._sent.begin(load.sent) + self._received.begin(load.received)
         return more_ms if load.limit_ms is None else max(min(more_ms, load.limit_ms - timeout_ms), 0)
 
-    async def _measured(self, response: Awaitable[Response], load: Load) -> Response:
+    async def _measure_response(self, response: Awaitable[Response], load: CallSize) -> Response:
         loop = asyncio.get_running_loop()
         began = loop.time()
         sent = self._sent.in_flight
         received = await response
         if load.sent:
-            self._sent.carried(sent, loop.time() - began)
+            self._sent.note_transfer(sent, loop.time() - began)
         else:
-            self._received.carried(cast("Message", received).ByteSize(), loop.time() - began)
+            self._received.note_transfer(cast("Message", received).ByteSize(), loop.time() - began)
         return received
 
-    def _cut(self, link: Link) -> Unavailable:
+    def _interrupted_error(self, link: Link) -> Unavailable:
         """Build the Unavailable error for a call that was interrupted because this client closed its connection."""
         if not link.is_lost:
             return Unavailable(f"the connection to {self.address} was closed", outcome=Outcome.UNKNOWN)
@@ -390,8 +390,8 @@ class NodeChannel:
         """Send one request on a stream, and yield the responses. Raises RaftmqError."""
         if not self._session.is_signed_in:
             await self._session.sign_in(self)
-        link = self._link()
-        left_ms = await self._ready(link, timeout_ms)
+        link = self._acquire_link()
+        left_ms = await self._wait_until_connected(link, timeout_ms)
         call = link.on(method)(iter((request,)), timeout=left_ms / 1000, metadata=self._session.metadata)
         try:
             async for response in call:
@@ -407,7 +407,7 @@ class NodeChannel:
         trailers = cast("Iterable[tuple[str, str | bytes]]", rpc_error.trailing_metadata() or ())
         error = grpc_status.decode(rpc_error.code().name, rpc_error.details() or "", trailers)
         if grpc_status.is_bare(error):
-            self._failed()
+            self._note_failure()
             error.message = f"{self.address}: {error.message}"
             error.args = (error.message,)
         return error
@@ -441,7 +441,7 @@ class ConnectionPool:
         self._loop: asyncio.AbstractEventLoop | None = None
         """The event loop of the first use, to which the channels belong."""
 
-    def at(self, address: Address) -> NodeChannel:
+    def channel_at(self, address: Address) -> NodeChannel:
         """Return the channel to exactly this address. Raises ClientClosed after `close`."""
         if self._closed:
             raise ClientClosed("the client is closed")
@@ -457,11 +457,11 @@ class ConnectionPool:
             self._loop = asyncio.get_running_loop()
         check_loop("the client", self._loop)
 
-    def advertised(self, host: str, port: int) -> NodeChannel:
+    def channel_for_advertised(self, host: str, port: int) -> NodeChannel:
         """Return the channel to a node's advertised address, as rewritten by the application's ``address_map``."""
         if self._address_map is not None:
             host, port = self._address_map(host, port)
-        return self.at(Address(host, port))
+        return self.channel_at(Address(host, port))
 
     async def close(self) -> None:
         self._closed = True

@@ -63,14 +63,14 @@ class ThroughputEstimator:
         """Remove `size` bytes that were transferred or abandoned from the bytes in flight."""
         self.in_flight -= size
 
-    def carried(self, size: int, seconds: float) -> None:
+    def note_transfer(self, size: int, seconds: float) -> None:
         """Update the estimate with a transfer of `size` bytes. `seconds` includes the node's processing time."""
         if size >= SMALL_BYTES:
             seen = size / max(seconds, 0.001)
             self.bytes_per_s = max(seen, self.bytes_per_s + (seen - self.bytes_per_s) / 8)
             self.is_known = True
 
-    def doubt(self) -> None:
+    def reset_estimate(self) -> None:
         """Reset the throughput estimate to its initial value after a connection was dropped during a large transfer.
 
         If the node was still running, the connection must be very slow.
@@ -158,9 +158,9 @@ class Link:
         """Record that a call has ended. `is_heard` means that the node responded."""
         self.calls -= 1
         if is_heard:
-            self._heard()
+            self._note_activity()
 
-    def _heard(self) -> None:
+    def _note_activity(self) -> None:
         self._quiet_since = asyncio.get_running_loop().time()
         self._is_awaited = self.calls > 0
 
@@ -199,7 +199,7 @@ class Link:
         is_up = await is_responsive(self._dial, self._options, limit_s)
         self._probe_task = None
         if is_up or self._quiet_since > probed_at:
-            self._heard()
+            self._note_activity()
             self._check_silence()
         else:
             self.is_lost = True

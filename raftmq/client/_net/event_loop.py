@@ -15,7 +15,7 @@ from contextlib import contextmanager
 from functools import partial
 from typing import Any, Generic, NoReturn, Self, TypeVar
 
-from raftmq.client._net.callback_executor import ThreadPerCallExecutor, in_thread
+from raftmq.client._net.callback_executor import ThreadPerCallExecutor, run_in_thread
 from raftmq.client.types import ConsumedBatch
 from raftmq.errors import Outcome, Unavailable
 
@@ -86,18 +86,18 @@ class LoopAffinity:
         self._thread = 0
         """The thread in which the loop ran when the object was opened."""
 
-    def here(self) -> None:
+    def bind_to_running_loop(self) -> None:
         """Record the running event loop as the one that the object belongs to."""
         self._loop = asyncio.get_running_loop()
         self._thread = threading.get_ident()
 
     @contextmanager
-    def opening(self) -> Iterator[None]:
+    def bind_while_opening(self) -> Iterator[None]:
         """Record the running event loop for a block that opens the object.
 
         Iterations wait until it ends. If the block raises, the object is not open.
         """
-        self.here()
+        self.bind_to_running_loop()
         try:
             yield
         except BaseException:
@@ -148,7 +148,7 @@ class SingleFlight(Generic[Result]):
         """Start the shared task unless it is already running, and return it."""
         if self._task is None:
             self._task = asyncio.create_task(self._work(), name=self._name)
-            self._task.add_done_callback(self._done)
+            self._task.add_done_callback(self._on_task_done)
         return self._task
 
     async def result(self, timeout_ms: int | None = None) -> Result:
@@ -169,7 +169,7 @@ class SingleFlight(Generic[Result]):
             self._task.cancel()
             await asyncio.wait({self._task})
 
-    def _done(self, task: asyncio.Task[Result]) -> None:
+    def _on_task_done(self, task: asyncio.Task[Result]) -> None:
         self._task = None
         if not task.cancelled():
             task.exception()  # Marks the error as retrieved: callers that still wait get it by `result`.
@@ -267,7 +267,7 @@ class LoopThread:
 
     async def aside(self, work: Callable[[], R], pool: Executor | None = None) -> R:
         """Run `work` outside the event loop, on `pool` or a new thread, so that it can make blocking client calls."""
-        return await in_thread(work, pool or ThreadPerCallExecutor())
+        return await run_in_thread(work, pool or ThreadPerCallExecutor())
 
     def soon(self, callback: Callable[[], None]) -> None:
         if not self.is_here:

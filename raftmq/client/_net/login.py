@@ -109,7 +109,7 @@ class Session:
             self._channel = channel
             await self._signing_in.result()
 
-    async def refused(self, shown: Metadata | None, channel: LoginChannel | None) -> bool:
+    async def renew_after_rejection(self, shown: Metadata | None, channel: LoginChannel | None) -> bool:
         """Log in again after a node rejected the credentials in `shown`, and return whether there are new credentials
         to retry with.
 
@@ -138,7 +138,7 @@ class Session:
 
     async def _renew_now(self) -> None:
         try:
-            await self.refused(self.metadata, self._channel)
+            await self.renew_after_rejection(self.metadata, self._channel)
         except Unauthenticated:
             pass  # the next call reports the error
         except RaftmqError:
@@ -154,7 +154,7 @@ class Session:
         await self._signing_in.close()
 
 
-async def _present(secret: Secret, field: str) -> str:
+async def _resolve_secret(secret: Secret, field: str) -> str:
     """Return a password or token that is given as a string or as a callback. Raises InvalidArgument if the callback
     does not return a string.
     """
@@ -169,7 +169,7 @@ async def _present(secret: Secret, field: str) -> str:
 
 async def _token(source: Secret, _channel: LoginChannel) -> tuple[str, None]:
     """Return the current token from an external identity provider. Its lifetime is unknown."""
-    return (await _present(source, "token")).removeprefix("\N{BYTE ORDER MARK}"), None
+    return (await _resolve_secret(source, "token")).removeprefix("\N{BYTE ORDER MARK}"), None
 
 
 class PasswordLogin:
@@ -190,11 +190,11 @@ class PasswordLogin:
         for pause_s in (0.0, *NEW_PASSWORD_S):
             await asyncio.sleep(pause_s)
             try:
-                password = await _present(self._password, "password")
+                password = await _resolve_secret(self._password, "password")
                 if password == refused:
                     continue
                 refused = password
-                signed_in = await _login(partial(by_password, self._user, password), channel)
+                signed_in = await _login(partial(log_in_with_password, self._user, password), channel)
             except (Unauthenticated, InvalidArgument) as error:  # InvalidArgument: the file is briefly missing
                 if not self._may_change:
                     raise
@@ -214,11 +214,11 @@ async def _login(
     return session.token, session.expires_at.ToSeconds() - time.time()
 
 
-async def by_password(user: str, password: str, call: LoginCall) -> access_pb2.Session:
+async def log_in_with_password(user: str, password: str, call: LoginCall) -> access_pb2.Session:
     """Log in with SCRAM, which never sends the password."""
     exchange = ClientExchange(MECHANISM, user, password)
     try:
-        await call.write(access_pb2.LoginRequest(mechanism=MECHANISM, data=exchange.first()))
+        await call.write(access_pb2.LoginRequest(mechanism=MECHANISM, data=exchange.first_message()))
         challenge = await _read_response(call)
         proof = await asyncio.to_thread(exchange.proof, challenge.data)  # takes some milliseconds, by design
         await call.write(access_pb2.LoginRequest(data=proof))
@@ -229,7 +229,7 @@ async def by_password(user: str, password: str, call: LoginCall) -> access_pb2.S
     return last.session
 
 
-async def by_certificate(pems: Pems, call: LoginCall) -> access_pb2.Session:
+async def log_in_with_certificate(pems: Pems, call: LoginCall) -> access_pb2.Session:
     """Log in with the client certificate, for listeners whose TLS handshake does not request it."""
     try:
         from raftmq.common.auth.certificate_login import make_assertion  # slow to import, and seldom needed
@@ -246,9 +246,9 @@ async def by_certificate(pems: Pems, call: LoginCall) -> access_pb2.Session:
     return (await _read_response(call)).session
 
 
-async def _by_certificate(credentials: Credentials, channel: LoginChannel) -> tuple[str, float]:
+async def _run_certificate_login(credentials: Credentials, channel: LoginChannel) -> tuple[str, float]:
     await asyncio.to_thread(credentials.refresh)  # it may have been renewed since
-    return await _login(partial(by_certificate, credentials.pems), channel)
+    return await _login(partial(log_in_with_certificate, credentials.pems), channel)
 
 
 async def _read_response(call: LoginCall) -> access_pb2.LoginResponse:
@@ -268,7 +268,7 @@ def session_of(
     the credentials of another one.
     """
     if user is None and password is None and token is None and credentials is not None:
-        user, password, token = _environment()
+        user, password, token = _credentials_from_environment()
     if token is not None:
         if user is not None or password is not None:
             raise InvalidArgument("a token cannot be combined with 'user' or 'password'", field="token")
@@ -288,11 +288,11 @@ def session_of(
     if credentials is not None and credentials.pems.key:
         # Nodes usually get the certificate in the TLS handshake. A node that does not request it there rejects the
         # client, which then has to log in.
-        return Session(client_id, partial(_by_certificate, credentials), signs_in_first=False)
+        return Session(client_id, partial(_run_certificate_login, credentials), signs_in_first=False)
     return Session(client_id)
 
 
-def _environment() -> tuple[str | None, Secret | None, Secret | None]:
+def _credentials_from_environment() -> tuple[str | None, Secret | None, Secret | None]:
     """Return the user, password and token from the environment."""
     user = os.environ.get(USER_VARIABLE)
     file = os.environ.get(PASSWORD_FILE_VARIABLE)

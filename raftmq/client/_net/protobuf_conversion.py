@@ -70,7 +70,7 @@ def producer(partition: int, wire: broker_pb2.ProducerInfo) -> ProducerDescripti
     )
 
 
-def checked(kind: Callable[Fields, Message]) -> Callable[Fields, Message]:
+def validating_constructor(kind: Callable[Fields, Message]) -> Callable[Fields, Message]:
     """Wrap the message class `kind` so that bad values raise InvalidArgument.
 
     The error names the first rejected field, which protobuf's own error does not.
@@ -101,7 +101,7 @@ def in_range(low: float, high: float, **values: float) -> None:
             raise InvalidArgument(f"{name} must be between {low} and {high}, not {value}", field=name)
 
 
-def unknown_option(
+def unknown_option_error(
     name: str, what: str, options: Collection[str], elsewhere: Mapping[str, str], *, prefix: str = ""
 ) -> InvalidArgument:
     """Build the error for an option that `what` does not have.

@@ -62,13 +62,13 @@ class ReceiveStreams:
     ) -> queue_pb2.ReceiveResponse:
         """Send `request`, and return its response. Raises AioRpcError or RaftmqError."""
         key = (request.topic, request.group, request.worker, request.partition)
-        stream = None if request.max_wait.ByteSize() else self._take(key, metadata)
-        response = None if stream is None else await self._exchange(stream, request, timeout)
+        stream = None if request.max_wait.ByteSize() else self._take_idle_stream(key, metadata)
+        response = None if stream is None else await self._send_and_receive(stream, request, timeout)
         if response is None:
             response = await self._receive(request, timeout=timeout, metadata=metadata)
             stream = _Stream(metadata) if response.ready else None
         if stream is not None:
-            self._keep(key, stream, is_offered=response.offers_stream)
+            self._keep_or_close(key, stream, is_offered=response.offers_stream)
         return response
 
     def close(self) -> None:
@@ -78,7 +78,7 @@ class ReceiveStreams:
         while self._idle:
             self._idle.popitem()[1].close()
 
-    def _take(self, key: Key, metadata: Metadata | None) -> _Stream | None:
+    def _take_idle_stream(self, key: Key, metadata: Metadata | None) -> _Stream | None:
         """Remove and return the idle stream for `key`, unless it has ended or has outdated credentials."""
         stream = self._idle.pop(key, None)
         if stream is not None and (stream.metadata is not metadata or (stream.call is not None and stream.call.done())):
@@ -86,7 +86,7 @@ class ReceiveStreams:
             return None
         return stream
 
-    async def _exchange(
+    async def _send_and_receive(
         self, stream: _Stream, request: queue_pb2.ReceiveRequest, timeout_s: float
     ) -> queue_pb2.ReceiveResponse | None:
         """Send `request` on `stream`. Return None if the node runs an older release, which rejects it."""
@@ -102,17 +102,17 @@ class ReceiveStreams:
         except TimeoutError:
             stream.close()
             self._avoid_until = asyncio.get_running_loop().time() + AVOID_S
-            raise grpc_status.timed_out("timed out waiting for a response") from None
+            raise grpc_status.timeout_error("timed out waiting for a response") from None
         except BaseException as error:
             stream.close()
             if _is_from_older_release(error):
                 return None
             raise
         if not isinstance(response, queue_pb2.WorkResponse):
-            raise grpc_status.stream_closed()
+            raise grpc_status.stream_closed_error()
         return response.messages
 
-    def _keep(self, key: Key, stream: _Stream, *, is_offered: bool) -> None:
+    def _keep_or_close(self, key: Key, stream: _Stream, *, is_offered: bool) -> None:
         """Keep `stream` for the next request with this key if possible, and close it otherwise."""
         loop = asyncio.get_running_loop()
         if not is_offered or key in self._idle or len(self._idle) >= STREAMS_MAX or loop.time() < self._avoid_until:

@@ -16,9 +16,9 @@ from dataclasses import dataclass
 from typing import Protocol, TypeVar
 
 from raftmq.client._net import protobuf_conversion
-from raftmq.client._net.connection import Address, ConnectionPool, Load, NodeChannel
+from raftmq.client._net.connection import Address, CallSize, ConnectionPool, NodeChannel
 from raftmq.client._net.event_loop import SingleFlight
-from raftmq.client.retry import RetryCheck, RetryPolicy, may_retry_read, may_retry_write, most_telling
+from raftmq.client.retry import RetryCheck, RetryPolicy, may_retry_read, may_retry_write, most_informative_error
 from raftmq.client.types import NodeDescription, TopicDescription
 from raftmq.common import grpc_status, rpc_methods
 from raftmq.common.rpc import Method
@@ -195,24 +195,24 @@ class MetadataCache:
 
     def channels(self, turn: int | None = None) -> list[NodeChannel]:
         """Return channels to all known nodes in rotating order, with those that have just failed last."""
-        nodes = [self._pool.advertised(n.host, n.port) for _, n in sorted(self.image.nodes.items())]
+        nodes = [self._pool.channel_for_advertised(n.host, n.port) for _, n in sorted(self.image.nodes.items())]
         if nodes:
             if turn is None:
                 turn = self._turn = (self._turn + 1) % len(nodes)
             nodes = nodes[turn % len(nodes) :] + nodes[: turn % len(nodes)]
-        nodes += [self._pool.at(address) for address in self._bootstrap]
-        return sorted(dict.fromkeys(nodes), key=lambda channel: channel.avoided)
+        nodes += [self._pool.channel_at(address) for address in self._bootstrap]
+        return sorted(dict.fromkeys(nodes), key=lambda channel: channel.is_avoided)
 
     def node(self, node_id: int) -> NodeChannel:
         """Return the channel to a node. Raises UnknownNode."""
         node = self.image.nodes.get(node_id)
         if node is None:
             raise UnknownNode(f"this cluster has no node {node_id}: its nodes are {sorted(self.image.nodes)}")
-        return self._pool.advertised(node.host, node.port)
+        return self._pool.channel_for_advertised(node.host, node.port)
 
-    def described(self, node: NodeDescription) -> NodeChannel:
+    def channel_to_node(self, node: NodeDescription) -> NodeChannel:
         """Return the channel to the host and port that `node` advertises."""
-        return self._pool.advertised(node.host, node.port)
+        return self._pool.channel_for_advertised(node.host, node.port)
 
     async def refresh(self, timeout_ms: int | None = None) -> None:
         """Refresh the cached cluster metadata from any node.
@@ -247,7 +247,7 @@ class MetadataCache:
             if name in self.image.topics:
                 break
             with contextlib.suppress(RaftmqError):  # A node has answered: others' failures say nothing about the topic.
-                await self._ask(channel)
+                await self._fetch_metadata(channel)
         if name not in self.image.topics:
             raise UnknownTopic(f"topic {name!r} does not exist", field="topic")
         return self.image.topics[name]
@@ -276,7 +276,7 @@ class MetadataCache:
             for channel in channels:
                 asked = loop.time()
                 try:
-                    await self._ask(channel, timeout_ms)
+                    await self._fetch_metadata(channel, timeout_ms)
                 except Unauthenticated:
                     raise  # all nodes know the same users, and count failed logins
                 except RaftmqError as error:
@@ -286,9 +286,9 @@ class MetadataCache:
                 else:
                     return
             channels = slow
-        raise most_telling(*errors)
+        raise most_informative_error(*errors)
 
-    async def _ask(self, channel: NodeChannel, timeout_ms: int = REQUEST_TIMEOUT_MS) -> None:
+    async def _fetch_metadata(self, channel: NodeChannel, timeout_ms: int = REQUEST_TIMEOUT_MS) -> None:
         asked_ms = elapsed_ms()
         response = await channel.call(rpc_methods.GET_METADATA, broker_pb2.GetMetadataRequest(), timeout_ms=timeout_ms)
         topics = self.image.topics
@@ -332,7 +332,7 @@ class Router:
         timeout_ms: int,
         left_ms: int | None = None,
         rack: str = "",
-        load: Load | None = None,
+        load: CallSize | None = None,
     ) -> Reply:
         """Send a request, without retries, to a partition's leader or, if `rack` is set, to an in-sync replica there.
 
@@ -341,12 +341,14 @@ class Router:
         `timeout_ms` if that is None. See `NodeChannel.call` for `load`.
         """
         until = asyncio.get_running_loop().time() + (2 * timeout_ms if left_ms is None else left_ms) / 1000
-        channel = (self._channel_in(rack, topic, partition) if rack else None) or self.channel_for(topic, partition)
+        channel = (self._channel_in_rack(rack, topic, partition) if rack else None) or self.channel_for(
+            topic, partition
+        )
         response = channel.call(method, request, timeout_ms=timeout_ms, load=load)
-        return await self._learning(topic, partition, response, until)
+        return await self._learn_from_response(topic, partition, response, until)
 
     async def produce(
-        self, request: broker_pb2.ProduceRequest, *, timeout_ms: int, left_ms: int, stream: bool, load: Load | None
+        self, request: broker_pb2.ProduceRequest, *, timeout_ms: int, left_ms: int, stream: bool, load: CallSize | None
     ) -> broker_pb2.ProduceResponse:
         """Send a Produce request to the partition leader without retries, as a unary call or, if `stream` is set, on
         the shared stream. An error that indicates stale metadata triggers a refresh.
@@ -365,9 +367,11 @@ class Router:
             )
         until = asyncio.get_running_loop().time() + left_ms / 1000
         channel = self.channel_for(topic, partition)
-        return await self._learning(topic, partition, channel.produce(request, timeout_ms=timeout_ms, load=load), until)
+        return await self._learn_from_response(
+            topic, partition, channel.produce(request, timeout_ms=timeout_ms, load=load), until
+        )
 
-    async def _learning(self, topic: str, partition: int, response: Awaitable[Reply], until: float) -> Reply:
+    async def _learn_from_response(self, topic: str, partition: int, response: Awaitable[Reply], until: float) -> Reply:
         try:
             reply = await response
         except RaftmqError as error:
@@ -424,7 +428,7 @@ class Router:
             try:
                 reply = await channel.call(method, request, timeout_ms=max(1, min(left_ms, share_ms)))
             except RaftmqError as error:
-                best_error = error if best_error is None else most_telling(best_error, error)
+                best_error = error if best_error is None else most_informative_error(best_error, error)
                 raise
             self.metadata.image.check_cluster(reply.header.cluster_id)
             return reply
@@ -437,7 +441,7 @@ class Router:
             if (
                 best_error is None
                 or error.outcome is not Outcome.NOT_APPLIED
-                or most_telling(best_error, error) is error
+                or most_informative_error(best_error, error) is error
             ):
                 raise
             raise best_error from None
@@ -465,7 +469,7 @@ class Router:
                     if described.topic_id != image.topic_id(topic) or image.has_grown(topic, len(described.partitions)):
                         await self.metadata.refresh()
 
-    def _channel_in(self, rack: str, topic: str, partition: int) -> NodeChannel | None:
+    def _channel_in_rack(self, rack: str, topic: str, partition: int) -> NodeChannel | None:
         """Return the channel to an in-sync replica in `rack`, preferring the leader, or None if there is none.
 
         If the metadata is stale and the replica is no longer in sync, its node asks the leader.
@@ -483,7 +487,7 @@ class Router:
             if node in image.nodes and image.nodes[node].rack == rack
         ]
         channels = [self.metadata.node(node) for node in near]
-        return next((channel for channel in channels if not channel.avoided), None)
+        return next((channel for channel in channels if not channel.is_avoided), None)
 
     def channel_for(self, topic: str, partition: int) -> NodeChannel:
         """Return the channel to a partition's leader, or to another node if the leader is unknown or has failed
@@ -494,10 +498,10 @@ class Router:
         if leader is None or leader not in self.metadata.image.nodes:
             return others()[0]
         channel = self.metadata.node(leader)
-        if not channel.avoided:
+        if not channel.is_avoided:
             return channel
         detour = others()[0]
-        return channel if detour.avoided else detour
+        return channel if detour.is_avoided else detour
 
 
 DEFAULT_TIMEOUT_MS = 15_000

@@ -25,7 +25,7 @@ class StreamStatus:
     def __init__(self, call: grpc.aio.StreamStreamCall[Any, Any]) -> None:
         self._call = call
         self._real: grpc.aio.AioRpcError | None = None
-        call.add_done_callback(lambda _: self._look())  # it runs before the first status can be overwritten
+        call.add_done_callback(lambda _: self._poll_status())  # it runs before the first status can be overwritten
 
     async def real_error(self, error: grpc.aio.AioRpcError) -> grpc.aio.AioRpcError:
         """Return the node's error if `error`, which a read has raised, only stands for a failed write."""
@@ -34,14 +34,14 @@ class StreamStatus:
         for pause_s in PAUSES_S:
             if self._real is None:
                 await asyncio.sleep(pause_s)
-                self._look()
+                self._poll_status()
         return self._real or error
 
-    def _look(self) -> None:
+    def _poll_status(self) -> None:
         call = self._call
-        if (code := _ready(call.code())) is not grpc.StatusCode.OK:
+        if (code := _result_now(call.code())) is not grpc.StatusCode.OK:
             error = grpc.aio.AioRpcError(
-                code, grpc.aio.Metadata(), _ready(call.trailing_metadata()), _ready(call.details()), None
+                code, grpc.aio.Metadata(), _result_now(call.trailing_metadata()), _result_now(call.details()), None
             )
             if not _is_write_failure(error):
                 self._real = error
@@ -51,7 +51,7 @@ def _is_write_failure(error: grpc.aio.AioRpcError) -> bool:
     return error.code() is grpc.StatusCode.INTERNAL and not error.trailing_metadata()
 
 
-def _ready(part_of_status: Awaitable[T]) -> T:
+def _result_now(part_of_status: Awaitable[T]) -> T:
     """Read a part of an ended call's status without yielding to the event loop."""
     try:
         next(part_of_status.__await__())

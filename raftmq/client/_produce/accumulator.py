@@ -71,8 +71,8 @@ class EncodedRecords:
 class ProducerBatch:
     """A batch of records that a producer sends to one partition, with the futures for their acknowledgements.
 
-    A batch is open (`add`), then sealed (`seal`), then numbered if the producer is idempotent (`number`). It ends
-    exactly once, with `succeed` or `fail`.
+    A batch is open (`add`), then sealed (`seal`), then numbered if the producer is idempotent (`assign_sequence`). It
+    ends exactly once, with `succeed` or `fail`.
     """
 
     def __init__(
@@ -183,7 +183,7 @@ class ProducerBatch:
         self.message = seal_batch(header, b"".join(self._records), self._settings.compression.value)
         self._records = []
 
-    def number(self, identity: Identity, sequence: int) -> None:
+    def assign_sequence(self, identity: Identity, sequence: int) -> None:
         assert self.message is not None
         assert self.sequence is None
         self.sequence = sequence
@@ -191,7 +191,7 @@ class ProducerBatch:
         header.producer_id, header.producer_epoch = identity
         header.first_sequence = sequence
 
-    def unnumber(self) -> None:
+    def clear_sequence(self) -> None:
         """Remove the batch's sequence number, so that it can get a new one.
 
         This is only safe if the broker has not appended the batch. Otherwise it could be stored twice.
@@ -204,7 +204,7 @@ class ProducerBatch:
         """Whether the batch may be split: it has several records, is surely not appended, and need not be atomic."""
         return self.outcome is Outcome.NOT_APPLIED and self.whole is None and self.count > 1
 
-    def halves(self) -> tuple[ProducerBatch, ProducerBatch]:
+    def split_in_half(self) -> tuple[ProducerBatch, ProducerBatch]:
         """Split this batch into two halves that are ready to send. This batch finishes when both halves have
         finished.
         """
@@ -216,12 +216,12 @@ class ProducerBatch:
         first = self._part(records[:middle], self._futures[:middle], self.size - second_size)
         second = self._part(records[middle:], self._futures[middle:], second_size)
 
-        def finished(_: asyncio.Future[None]) -> None:
+        def on_half_finished(_: asyncio.Future[None]) -> None:
             if first.finished.done() and second.finished.done() and not self.finished.done():
                 self.finished.set_result(None)
 
-        first.finished.add_done_callback(finished)
-        second.finished.add_done_callback(finished)
+        first.finished.add_done_callback(on_half_finished)
+        second.finished.add_done_callback(on_half_finished)
         return first, second
 
     def _part(
@@ -323,7 +323,7 @@ class BufferBudget:
         except asyncio.CancelledError:
             if turn.done() and not turn.cancelled() and turn.exception() is None:
                 self._waking -= 1
-                self.give(size)  # The bytes were granted at the moment of the cancellation.
+                self.release(size)  # The bytes were granted at the moment of the cancellation.
             else:
                 self._line = deque(waiter for waiter in self._line if waiter[1] is not turn)
                 self._admit()
@@ -331,7 +331,7 @@ class BufferBudget:
         self._waking -= 1
         self._admit()
 
-    def give(self, size: int) -> None:
+    def release(self, size: int) -> None:
         self.used -= size
         assert self.used >= 0
         self._admit()

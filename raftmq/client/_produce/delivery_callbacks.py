@@ -48,7 +48,7 @@ class Deliveries:
             elif isinstance(end, RaftmqError):
                 self._log_soon(end)
         except BaseException as error:  # noqa: BLE001  it must not stop other records
-            self._failed(error)
+            self._on_callback_error(error)
         if inspect.isawaitable(result):
             task = asyncio.create_task(self._await(result, is_told), name="raftmq-on-delivery")
             self._callback_tasks.add(task)
@@ -60,11 +60,11 @@ class Deliveries:
         try:
             await result
         except BaseException as error:  # noqa: BLE001
-            self._failed(error)
+            self._on_callback_error(error)
         finally:
             is_told()
 
-    def _failed(self, error: BaseException) -> None:
+    def _on_callback_error(self, error: BaseException) -> None:
         if isinstance(error, SystemExit | KeyboardInterrupt):
             self._thread.leave(error)
         else:

@@ -184,17 +184,17 @@ class _Pacer:
         self._send_by_s = math.inf
         self._new_bytes = 0
 
-    def queued(self, size: int, send_by_s: float) -> None:
+    def note_queued(self, size: int, send_by_s: float) -> None:
         self._new_bytes += size
         self._send_by_s = min(self._send_by_s, send_by_s) if self._new_bytes < JOINED_BYTES else -math.inf
 
-    def sent(self, now_s: float, *, is_full: bool) -> None:
+    def note_sent(self, now_s: float, *, is_full: bool) -> None:
         """Count a message. If it was full, the requests that it has left behind follow at once."""
         self._unread.append(now_s)
         self._send_by_s = -math.inf if is_full else math.inf
         self._new_bytes = 0
 
-    def answered(self, sent_s: float) -> None:
+    def note_answered(self, sent_s: float) -> None:
         while self._unread and self._unread[0] <= sent_s:
             self._unread.popleft()
 
@@ -228,7 +228,7 @@ class _Session:
         """When the timer fires. All requests share it, and it is never later than the earliest of their deadlines."""
         self._why: RaftmqError = Unavailable("the stream was closed")
         self._task = asyncio.create_task(self._run(open_call), name="raftmq-produce-stream")
-        self._task.add_done_callback(self._ended)
+        self._task.add_done_callback(self._on_stream_ended)
 
     def submit(self, request: broker_pb2.ProduceRequest, timeout_ms: int, more_ms: int, done: Done) -> Abandon:
         number = next(self._numbers)
@@ -239,7 +239,7 @@ class _Session:
         deadline = now_s + (timeout_ms + more_ms) / 1000
         waiting = self.waiting[number] = _PendingRequest(message, partition, deadline, done)
         self._queues.setdefault(partition, deque()).append(waiting)
-        self._pacer.queued(waiting.size, now_s + timeout_ms / 1000 * COLLECT_SHARE_MAX)
+        self._pacer.note_queued(waiting.size, now_s + timeout_ms / 1000 * COLLECT_SHARE_MAX)
         self._can_write.wake()
         if deadline < self._timer_at:
             self._set_timer(deadline)
@@ -284,7 +284,7 @@ class _Session:
             if waiting.deadline <= now:
                 # A request that was never sent does not show that the node is slow, so the node need not be avoided.
                 message = "timed out waiting for a result"
-                self._fail(number, grpc_status.timed_out(message) if waiting.is_sent else DeadlineExceeded(message))
+                self._fail(number, grpc_status.timeout_error(message) if waiting.is_sent else DeadlineExceeded(message))
         self._set_timer(min((waiting.deadline for waiting in self.waiting.values()), default=math.inf))
 
     def _forget(self, waiting: _PendingRequest) -> None:
@@ -310,7 +310,7 @@ class _Session:
             if not writer.cancelled():
                 writer.exception()  # marks the error as retrieved: the reader has returned the reason already
 
-    def _ended(self, _: asyncio.Task[None]) -> None:
+    def _on_stream_ended(self, _: asyncio.Task[None]) -> None:
         self.is_over = True
         self._set_timer(math.inf)
         for number in list(self.waiting):
@@ -330,11 +330,11 @@ class _Session:
             if is_cancelled():
                 raise
             return Unavailable("the stream was interrupted", metadata={"grpc_code": "CANCELLED"})
-        return grpc_status.stream_closed()
+        return grpc_status.stream_closed_error()
 
     def _settle(self, result: broker_pb2.ProduceStreamResponse) -> None:
         if (waiting := self.waiting.get(result.correlation_id)) is not None:
-            self._pacer.answered(waiting.sent_s)
+            self._pacer.note_answered(waiting.sent_s)
         is_error = result.HasField("error")
         self._finish(result.correlation_id, grpc_status.from_message(result.error) if is_error else result.response)
 
@@ -344,7 +344,7 @@ class _Session:
                 timer = self._loop.call_later(wait_s, self._can_write.wake)
                 await self._can_write.wait()
                 timer.cancel()
-            elif self._queues and (first := self._next()) is not None:
+            elif self._queues and (first := self._next_request()) is not None:
                 await call.write(self._message_from(first))
             else:
                 await self._can_write.wait()
@@ -353,21 +353,25 @@ class _Session:
         """Return the message of `first` with the further requests that it can hold, and count them all as sent."""
         now_s = self._loop.time()
         size = first.size
-        self._take(first, now_s)
-        while self._may_join and (waiting := self._next()) is not None and (size := size + waiting.size) < JOINED_BYTES:
-            self._take(waiting, now_s)
+        self._mark_sent(first, now_s)
+        while (
+            self._may_join
+            and (waiting := self._next_request()) is not None
+            and (size := size + waiting.size) < JOINED_BYTES
+        ):
+            self._mark_sent(waiting, now_s)
             first.message.more.add(correlation_id=waiting.message.correlation_id, produce=waiting.message.produce)
-        self._pacer.sent(now_s, is_full=size >= JOINED_BYTES)
+        self._pacer.note_sent(now_s, is_full=size >= JOINED_BYTES)
         return first.message
 
-    def _next(self) -> _PendingRequest | None:
+    def _next_request(self) -> _PendingRequest | None:
         """Return the next request that fits the window."""
         for queue in self._queues.values():
             if self._window.fits(queue[0]):
                 return queue[0]
         return None
 
-    def _take(self, waiting: _PendingRequest, now_s: float) -> None:
+    def _mark_sent(self, waiting: _PendingRequest, now_s: float) -> None:
         """Count the first request of a partition as sent, and serve that partition last."""
         queue = self._queues.pop(waiting.partition)
         queue.popleft()

@@ -28,7 +28,7 @@ def to_record(record: NewRecord, clock: ClusterClock) -> types_pb2.Record:
         message = types_pb2.Record(key=record.key, value=record.value, timestamp_ms=record.timestamp_ms or 0)
         for name, content in record.headers:
             message.headers.add(name=name, value=content)
-        deliver_at_ms = due(record.deliver_at_ms, record.deliver_after_ms, clock)
+        deliver_at_ms = delivery_time(record.deliver_at_ms, record.deliver_after_ms, clock)
         schedule(message, deliver_at_ms, record.expires_at_ms, record.priority)
     except (AttributeError, TypeError, ValueError):
         check_types(record)
@@ -95,7 +95,7 @@ def check_types(record: NewRecord) -> None:
     check_are_records([record])
     for name, data in (("value", record.value), ("key", record.key)):
         if not isinstance(data, bytes | bytearray | memoryview | None):
-            raise InvalidArgument(f"must be bytes, not {_kind(data)}", field=name)
+            raise InvalidArgument(f"must be bytes, not {_type_name(data)}", field=name)
     try:
         are_pairs = all(isinstance(name, str) and isinstance(content, bytes) for name, content in record.headers)
     except (TypeError, ValueError):
@@ -105,13 +105,13 @@ def check_types(record: NewRecord) -> None:
     for name in ("timestamp_ms", "deliver_at_ms", "expires_at_ms", "priority", "deliver_after_ms"):
         number = getattr(record, name)
         if not isinstance(number, int | None):
-            raise InvalidArgument(f"must be an integer, not {_kind(number)}", field=name)
+            raise InvalidArgument(f"must be an integer, not {_type_name(number)}", field=name)
 
 
 def check_are_records(records: Sequence[object]) -> None:
     """Check that a sequence holds `NewRecord` objects, by looking at the first. Raises InvalidArgument otherwise."""
     if records and not isinstance(records[0], NewRecord):
-        raise InvalidArgument(f"each item must be a raftmq.NewRecord, not {_kind(records[0])}", field="records")
+        raise InvalidArgument(f"each item must be a raftmq.NewRecord, not {_type_name(records[0])}", field="records")
 
 
 def check_acks(acks: Acks) -> None:
@@ -120,11 +120,11 @@ def check_acks(acks: Acks) -> None:
         raise InvalidArgument(f"acks must be raftmq.Acks.ALL, QUORUM, LEADER or NONE, not {acks!r}", field="acks")
 
 
-def _kind(value: object) -> str:
+def _type_name(value: object) -> str:
     return type(value).__name__
 
 
-def due(deliver_at_ms: int, deliver_after_ms: int, clock: ClusterClock) -> int:
+def delivery_time(deliver_at_ms: int, deliver_after_ms: int, clock: ClusterClock) -> int:
     """Return the earliest delivery time of a record that is sent now, or 0 for immediately.
 
     The time is computed once, here, because a retried batch must not change. Raises InvalidArgument.
@@ -132,7 +132,7 @@ def due(deliver_at_ms: int, deliver_after_ms: int, clock: ClusterClock) -> int:
     if deliver_after_ms == 0:
         return deliver_at_ms
     if not isinstance(deliver_after_ms, int):
-        raise InvalidArgument(f"must be an integer, not {_kind(deliver_after_ms)}", field="deliver_after_ms")
+        raise InvalidArgument(f"must be an integer, not {_type_name(deliver_after_ms)}", field="deliver_after_ms")
     if deliver_at_ms:
         raise InvalidArgument("cannot be combined with deliver_at_ms", field="deliver_after_ms")
     if not 0 < deliver_after_ms <= DELAY_MAX_MS:

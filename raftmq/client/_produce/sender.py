@@ -36,12 +36,12 @@ from functools import partial
 from typing import Any, Protocol
 
 from raftmq.client._net import protobuf_conversion
-from raftmq.client._net.connection import Load
+from raftmq.client._net.connection import CallSize
 from raftmq.client._net.event_loop import SingleFlight
 from raftmq.client._net.router import Router
 from raftmq.client._produce.accumulator import SPAN_MAX_MS, BufferBudget, Identity, ProducerBatch, ProducerSettings
 from raftmq.client._produce.produce_stream import Abandon
-from raftmq.client.retry import leader_epoch, may_retry_read, most_telling, too_late
+from raftmq.client.retry import leader_epoch, may_retry_read, most_informative_error, timeout_error
 from raftmq.client.types import BatchReceipt, RecordReceipt
 from raftmq.common import rpc_methods
 from raftmq.errors import (
@@ -67,7 +67,7 @@ from raftmq.v1 import broker_pb2, types_pb2
 class Identities(Protocol):
     """Supplies a producer's senders with the producer id and epoch to which their sequence numbers belong."""
 
-    async def after(self, stale: Identity | None, *, timeout_ms: int) -> Identity:
+    async def next_identity(self, stale: Identity | None, *, timeout_ms: int) -> Identity:
         """Return a producer id and epoch to replace `stale`, which this sender has used so far."""
 
     def transaction(self) -> types_pb2.Transaction | None:
@@ -87,11 +87,11 @@ class ProducerIdManager:
         self._router = router
         self._settings = settings
         self._newest: Identity | None = None
-        self._next = SingleFlight("raftmq-producer-id", self._ask)
+        self._next = SingleFlight("raftmq-producer-id", self._request_identity)
         self._failure: RaftmqError | None = None
         """The error of the last request for a producer id, or None if it succeeded."""
 
-    async def after(self, stale: Identity | None, *, timeout_ms: int) -> Identity:
+    async def next_identity(self, stale: Identity | None, *, timeout_ms: int) -> Identity:
         """Return the current producer id and epoch. If they equal `stale`, first request a new epoch from the cluster.
 
         All partitions wait for the same request, each for its own `timeout_ms`, and then get the error of the last
@@ -111,7 +111,7 @@ class ProducerIdManager:
     async def close(self) -> None:
         await self._next.close()
 
-    async def _ask(self) -> Identity:
+    async def _request_identity(self) -> Identity:
         # No record waits longer than this. Partitions that began to wait later request an identity again.
         timeout_ms = self._settings.delivery_timeout_ms
         self._newest = await self._router.policy.call(self._attempt, may_retry_read, timeout_ms=timeout_ms)
@@ -262,7 +262,7 @@ class PartitionSender:
         if self._fatal is not None:
             raise self._fatal
 
-    def unfinished(self) -> list[ProducerBatch]:
+    def unfinished_batches(self) -> list[ProducerBatch]:
         """Return all batches that are neither acknowledged nor failed yet."""
         return [*self._window, *self._sealed, *([self._open] if self._open is not None else [])]
 
@@ -270,7 +270,7 @@ class PartitionSender:
 
     def start(self) -> None:
         self._task = asyncio.create_task(self._run(), name=f"raftmq-producer-{self._topic}-{self._partition}")
-        self._task.add_done_callback(self._ended)
+        self._task.add_done_callback(self._on_task_done)
 
     async def stop(self) -> None:
         """Stop sending, and fail all unacknowledged batches. Each error says whether its batch may have been
@@ -278,12 +278,12 @@ class PartitionSender:
         """
         if tasks := self._cancel():
             await asyncio.wait(tasks)
-        self._die(Unavailable("the producer is closed", outcome=Outcome.NOT_APPLIED))
+        self._fail_permanently(Unavailable("the producer is closed", outcome=Outcome.NOT_APPLIED))
 
     def fail(self, error: RaftmqError) -> None:
         """Fail all batches, and every later `append`, with `error`. The caller must still call `stop`."""
         self._cancel()
-        self._die(error)
+        self._fail_permanently(error)
 
     def _cancel(self) -> list[asyncio.Task[None]]:
         self._is_streaming = False
@@ -297,7 +297,7 @@ class PartitionSender:
 
     def start_over(self) -> None:
         """Restart the sequence numbers at 0 under a new producer id or epoch. All batches must have finished."""
-        assert not self.unfinished()
+        assert not self.unfinished_batches()
         self._outgrown = self._identity
         self._identity = None
         self._refused = True  # the first batch is sent alone
@@ -307,17 +307,17 @@ class PartitionSender:
             if self._open is None and not self._sealed:
                 await self._wait()
             elif await self._probe():
-                await self._stream()
+                await self._pipeline_batches()
 
-    def _ended(self, task: asyncio.Task[None]) -> None:
+    def _on_task_done(self, task: asyncio.Task[None]) -> None:
         if not task.cancelled() and (error := task.exception()) is not None:
-            self._crashed(error)
+            self._fail_after_crash(error)
 
-    def _crashed(self, error: BaseException) -> None:
+    def _fail_after_crash(self, error: BaseException) -> None:
         """Fail the batches after a bug in the sender, so that no caller waits forever."""
-        for batch in self.unfinished():
+        for batch in self.unfinished_batches():
             batch.note(Outcome.UNKNOWN if batch.attempts else Outcome.NOT_APPLIED)
-        self._die(InternalError(f"the producer failed: {error!r}"))
+        self._fail_permanently(InternalError(f"the producer failed: {error!r}"))
         self._loop.call_exception_handler({"message": "raftmq producer failed", "exception": error})
 
     # -- probe
@@ -333,11 +333,11 @@ class PartitionSender:
         batch = self._sealed[0]
         if isinstance(batch.last_error, OverflowDropped):
             # The topic's overflow policy dropped the batch while it was in flight. A retry would bypass that policy.
-            self._give_up(batch, batch.last_error)
+            self._fail_oldest_batch(batch, batch.last_error)
             return False
 
         async def attempt() -> None:
-            await self._number_first(batch)
+            await self._sequence_first_batch(batch)
             await self._send(batch, on_stream=bool(self._settings.stream))
 
         def judge(error: RaftmqError) -> bool:
@@ -349,25 +349,25 @@ class PartitionSender:
         except RaftmqError as error:
             if isinstance(error, MessageTooLarge):
                 await self._router.refresh_quietly(self._left_ms(batch))  # the topic's limit was probably lowered
-            if not (isinstance(error, MessageTooLarge | QueueFull) and self._divide(batch)):
+            if not (isinstance(error, MessageTooLarge | QueueFull) and self._split_first_batch(batch)):
                 if isinstance(error, DeadlineExceeded) and batch.last_rejection is not None:
-                    error = too_late(batch.last_rejection, self._settings.delivery_timeout_ms)
+                    error = timeout_error(batch.last_rejection, self._settings.delivery_timeout_ms)
                 # The delivery timeout has expired.
                 elif self._may_retry(batch, error) and not isinstance(error, UnknownProducer):
-                    error = too_late(batch.last_error or error, self._settings.delivery_timeout_ms)
-                self._give_up(batch, error)
+                    error = timeout_error(batch.last_error or error, self._settings.delivery_timeout_ms)
+                self._fail_oldest_batch(batch, error)
                 if isinstance(error, DeadlineExceeded) and batch.outcome is not Outcome.NOT_APPLIED:
                     self._fail_hopeless(error, allowed_ms)
             return False
         self._sealed.popleft()
         return True
 
-    async def _number_first(self, batch: ProducerBatch) -> None:
+    async def _sequence_first_batch(self, batch: ProducerBatch) -> None:
         if self._identity is None:
-            self._identity = await self._identities.after(self._outgrown, timeout_ms=self._left_ms(batch))
+            self._identity = await self._identities.next_identity(self._outgrown, timeout_ms=self._left_ms(batch))
             self._next_sequence = self._acked_epoch = 0
             self._topic_id = self._router.metadata.image.topic_id(self._topic)
-        self._number(batch)
+        self._assign_sequence(batch)
 
     def _may_retry(self, batch: ProducerBatch, error: RaftmqError) -> bool:
         """Return whether retrying the batch may succeed, without regard to the delivery timeout."""
@@ -389,7 +389,7 @@ class PartitionSender:
         is_another = None not in (present, self._topic_id) and present != self._topic_id
         return is_another and isinstance(error, UnknownProducer)
 
-    def _give_up(self, batch: ProducerBatch, error: RaftmqError) -> None:
+    def _fail_oldest_batch(self, batch: ProducerBatch, error: RaftmqError) -> None:
         """Handle the final failure of the oldest queued batch, after a non-retriable error or the delivery timeout.
 
         Depending on the error, the later batches fail too, or are sent with new sequence numbers.
@@ -397,7 +397,7 @@ class PartitionSender:
         if isinstance(error, (OutOfOrderSequence, FencedProducer)) or self._settings.in_transaction:
             # Acknowledged records are missing, or another producer has taken over, so no further batch can be sent. A
             # transaction that lacks one of its records must not be committed.
-            self._die(error)
+            self._fail_permanently(error)
             return
         if self._is_of_another_topic(error):
             for b in self._sealed:
@@ -416,7 +416,7 @@ class PartitionSender:
             self._next_sequence = batch.sequence
         self._sealed = deque(b for b in self._sealed if b.outcome is Outcome.NOT_APPLIED)
         for b in self._sealed:
-            b.unnumber()
+            b.clear_sequence()
         for b in doubtful:
             b.fail(Unavailable("an earlier batch failed while this one was in flight", outcome=b.outcome))
 
@@ -425,7 +425,8 @@ class PartitionSender:
 
         Behind an expired batch, each probe gets only the time between two batches. If that is less than a round trip,
         a producer that keeps sending would never succeed again, even with a healthy cluster. The next probe needs time
-        for two requests, as it begins a new epoch. After `_give_up`, no queued batch is numbered or can be applied.
+        for two requests, as it begins a new epoch. After `_fail_oldest_batch`, no queued batch is numbered or can be
+        applied.
         """
         needed_ms = min(2 * self._settings.request_timeout_ms, HOPELESS_SHARE * self._settings.delivery_timeout_ms)
         while allowed_ms < needed_ms and self._sealed and self._left_ms(self._sealed[0]) < needed_ms:
@@ -436,7 +437,7 @@ class PartitionSender:
         """Splitting is not possible if a batch may have been applied, because it must keep its sequence number."""
         return batch.is_divisible and all(b.outcome is Outcome.NOT_APPLIED for b in self._sealed)
 
-    def _divide(self, batch: ProducerBatch) -> bool:
+    def _split_first_batch(self, batch: ProducerBatch) -> bool:
         """Split the first batch, which is too large for the topic or for the free depth of a queue, and return whether
         that was possible.
         """
@@ -445,13 +446,13 @@ class PartitionSender:
         self._next_sequence = batch.sequence or 0
         self._sealed.popleft()
         for b in self._sealed:
-            b.unnumber()
-        self._sealed.extendleft(reversed(batch.halves()))
+            b.clear_sequence()
+        self._sealed.extendleft(reversed(batch.split_in_half()))
         return True
 
     # -- stream
 
-    async def _stream(self) -> None:
+    async def _pipeline_batches(self) -> None:
         """Pipeline batches up to the in-flight limit until an attempt fails, then rewind to the first unacknowledged
         batch.
         """
@@ -461,9 +462,9 @@ class PartitionSender:
         while not self._refused or self._flights or self._submitted:
             await self._wait()
         self._is_streaming = False
-        self._take_back()
+        self._requeue_in_flight()
 
-    def _take_back(self) -> None:
+    def _requeue_in_flight(self) -> None:
         """Requeue the in-flight batches for a retry, except those that must not be sent twice."""
         window = self._window
         self._window = []
@@ -481,33 +482,33 @@ class PartitionSender:
             return
         while not self._is_sealing and len(self._window) < self._in_flight:
             if self._sealed:
-                batch = self._take()
+                batch = self._move_to_in_flight()
                 if not self._submit(batch):
-                    self._launch(self._fly(batch))
-            elif self._open is None or (self._window and self._lingers(self._open)):
+                    self._launch(self._send_in_flight(batch))
+            elif self._open is None or (self._window and self._should_linger(self._open)):
                 return
             else:
                 self._is_sealing = True
                 self._loop.call_soon(self._seal_and_send)
 
-    def _take(self) -> ProducerBatch:
+    def _move_to_in_flight(self) -> ProducerBatch:
         """Move the first queued batch into the in-flight window."""
         batch = self._sealed.popleft()
-        self._number(batch)
+        self._assign_sequence(batch)
         self._window.append(batch)
         batch.window_position = len(self._window)
         return batch
 
-    def _lingers(self, batch: ProducerBatch) -> bool:
+    def _should_linger(self, batch: ProducerBatch) -> bool:
         """Return whether an unsent batch is still within ``linger_ms``, and if so, set a timer for the end of that
         time.
         """
         left_s = batch.created + self._settings.linger_ms / 1000 - self._loop.time()
         if left_s > 0 and self._linger is None:
-            self._linger = self._loop.call_later(left_s, self._lingered)
+            self._linger = self._loop.call_later(left_s, self._on_linger_expired)
         return left_s > 0
 
-    def _lingered(self) -> None:
+    def _on_linger_expired(self) -> None:
         self._linger = None
         self._advance()
 
@@ -523,7 +524,7 @@ class PartitionSender:
         # Tasks start in the order of their creation, and so do their calls, so batches are sent in order.
         task = self._loop.create_task(flight)
         self._flights.add(task)
-        task.add_done_callback(self._landed)
+        task.add_done_callback(self._on_request_done)
 
     def _seal_and_send(self) -> None:
         """Close and send the first batch, which was still open when it was scheduled. Closing it this late lets it
@@ -536,7 +537,7 @@ class PartitionSender:
             else:
                 self._advance()
         except Exception as error:  # noqa: BLE001
-            self._crashed(error)
+            self._fail_after_crash(error)
 
     def _submit(self, batch: ProducerBatch) -> bool:
         """Try to send a small batch directly on the open produce stream, which avoids the cost of an asyncio task.
@@ -553,7 +554,7 @@ class PartitionSender:
         except RaftmqError:
             return False  # the task gets the same error, and handles it
         abandon = channel.submit(
-            self._request(batch), timeout_ms, partial(self._submitted_ended, batch, began, timeout_ms)
+            self._request(batch), timeout_ms, partial(self._on_submitted_done, batch, began, timeout_ms)
         )
         if abandon is None:
             return False
@@ -561,7 +562,7 @@ class PartitionSender:
         self._submitted[batch] = abandon
         return True
 
-    def _submitted_ended(
+    def _on_submitted_done(
         self, batch: ProducerBatch, began: float, timeout_ms: int, result: broker_pb2.ProduceResponse | RaftmqError
     ) -> None:
         """Handle the response or error for a batch that was sent directly on the stream, and send the next batches."""
@@ -570,34 +571,34 @@ class PartitionSender:
             if isinstance(result, RaftmqError):
                 raise result
             self._router.learn(self._topic, self._partition, result.header)
-            self._acknowledged(batch, began, result)
+            self._on_acknowledged(batch, began, result)
         except RaftmqError as error:
             self._note_failure(batch, timeout_ms, error)
             self._refused = True
             if self._is_streaming:
                 self._launch(self._router.refresh_after(error, batch.deadline))
         except Exception as error:  # noqa: BLE001
-            self._crashed(error)
+            self._fail_after_crash(error)
         self._advance()
 
-    async def _fly(self, batch: ProducerBatch) -> None:
+    async def _send_in_flight(self, batch: ProducerBatch) -> None:
         try:
             await self._send(batch, on_stream=self._pipelines_on_stream)
         except RaftmqError:
             # `_probe` acts on the error, when no other batch is in flight.
             self._refused = True
 
-    def _landed(self, task: asyncio.Task[None]) -> None:
+    def _on_request_done(self, task: asyncio.Task[None]) -> None:
         self._flights.discard(task)
-        self._ended(task)
+        self._on_task_done(task)
         self._advance()
 
     # -- both
 
-    def _number(self, batch: ProducerBatch) -> None:
+    def _assign_sequence(self, batch: ProducerBatch) -> None:
         if self._settings.idempotent and batch.sequence is None:
             assert self._identity is not None
-            batch.number(self._identity, self._next_sequence)
+            batch.assign_sequence(self._identity, self._next_sequence)
             self._next_sequence += batch.count
 
     async def _send(self, batch: ProducerBatch, *, on_stream: bool) -> None:
@@ -607,7 +608,7 @@ class PartitionSender:
         left_ms = int((batch.deadline - began) * 1000)
         request = self._request(batch)
         protobuf_conversion.set_duration(request.timeout, timeout_ms)
-        load = Load(sent=batch.size, limit_ms=left_ms) if batch.size >= LOAD_BYTES else None
+        load = CallSize(sent=batch.size, limit_ms=left_ms) if batch.size >= LOAD_BYTES else None
         batch.attempts += 1
         try:
             response = await self._router.produce(
@@ -619,7 +620,7 @@ class PartitionSender:
         except asyncio.CancelledError:
             batch.note(Outcome.UNKNOWN)
             raise
-        self._acknowledged(batch, began, response)
+        self._on_acknowledged(batch, began, response)
 
     def _timeout_ms(self, batch: ProducerBatch, now: float) -> int:
         """Return the timeout of the next attempt to send `batch`. Raises DeadlineExceeded if its delivery timeout has
@@ -646,14 +647,14 @@ class PartitionSender:
         batch.note(error.outcome)
         # A certificate problem lasts, so it explains a timeout better than the silence of another node does.
         before = batch.last_error
-        batch.last_error = most_telling(before, error) if isinstance(before, TlsFailed) else error
+        batch.last_error = most_informative_error(before, error) if isinstance(before, TlsFailed) else error
         if not isinstance(error, DeadlineExceeded) or timeout_ms == self._settings.request_timeout_ms:
             batch.last_rejection = error if error.retry_after_ms and error.outcome is Outcome.NOT_APPLIED else None
 
-    def _acknowledged(self, batch: ProducerBatch, began: float, response: broker_pb2.ProduceResponse) -> None:
+    def _on_acknowledged(self, batch: ProducerBatch, began: float, response: broker_pb2.ProduceResponse) -> None:
         ended = self._loop.time()
         receipt = response.receipt
-        self._keep_short(batch, ended - began)
+        self._adapt_in_flight_limit(batch, ended - began)
         self._acked_epoch = max(self._acked_epoch, receipt.leader_epoch)
         self._topic_id = self._topic_id or self._router.metadata.image.topic_id(self._topic)
         if batch in self._window:
@@ -662,7 +663,7 @@ class PartitionSender:
             latency_us = int((ended - batch.created) * 1_000_000)
             batch.succeed(protobuf_conversion.receipt(receipt, latency_us=latency_us, attempts=batch.attempts))
 
-    def _keep_short(self, batch: ProducerBatch, seconds: float) -> None:
+    def _adapt_in_flight_limit(self, batch: ProducerBatch, seconds: float) -> None:
         """Adapt the limit on in-flight batches to the connection's speed, given that `batch` took `seconds`.
 
         Batches beyond what the connection can carry in `SLOW_S` would only wait on the wire, and would have to be
@@ -675,12 +676,12 @@ class PartitionSender:
             fits = int(batch.window_position * SLOW_S / seconds) if seconds > SLOW_S else self._in_flight + 1
         self._in_flight = min(max(fits, 1), self._settings.max_in_flight)
 
-    def _die(self, error: RaftmqError) -> None:
+    def _fail_permanently(self, error: RaftmqError) -> None:
         """Fail all batches, and every later `append`, with `error`."""
         if self._fatal is not None:
             return
         self._fatal = error
-        batches = self.unfinished()
+        batches = self.unfinished_batches()
         self._window = []
         self._sealed = deque()
         self._open = None

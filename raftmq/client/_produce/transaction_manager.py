@@ -12,7 +12,7 @@ from dataclasses import dataclass, replace
 from typing import TypeVar
 
 from raftmq.client._consume.membership import CoordinatorCalls
-from raftmq.client._instrumentation import traced
+from raftmq.client._instrumentation import traced_class
 from raftmq.client._net.router import Request, Router
 from raftmq.client._produce.accumulator import Identity, ProducerSettings
 from raftmq.client._produce.transaction_producer import TransactionProducer
@@ -60,7 +60,7 @@ class TransactionSettings:
         """The time for which failed requests are retried, in milliseconds."""
         return max(self.timeout_ms, WITHIN_MS_MIN)
 
-    def of_producers(self) -> ProducerSettings:
+    def producer_settings(self) -> ProducerSettings:
         return ProducerSettings(
             acks=Acks.ALL,
             linger_ms=5,
@@ -104,7 +104,7 @@ class TransactionManager:
 
     # -- for who sends -----------------------------------------------------------------------------------------------
 
-    async def after(self, _stale: Identity | None, *, timeout_ms: int) -> Identity:
+    async def next_identity(self, _stale: Identity | None, *, timeout_ms: int) -> Identity:
         """Return the producer id and epoch of the current transaction. See `sender.Identities`."""
         assert self._transaction is not None
         return Identity(self._transaction.producer_id, self._transaction.producer_epoch)
@@ -120,7 +120,7 @@ class TransactionManager:
         producer = self.producers.get(topic)
         if producer is None:
             assert self._settings is not None
-            opened = traced(TransactionProducer)(topic, self._router, self._settings.of_producers(), self)
+            opened = traced_class(TransactionProducer)(topic, self._router, self._settings.producer_settings(), self)
             await opened.__aenter__()
             self.raise_failure()
             producer = self.producers.setdefault(topic, opened)
@@ -165,11 +165,11 @@ class TransactionManager:
         self.is_busy = True
         try:
             if self._is_doubtful or (self._transaction and asyncio.get_running_loop().time() > self._used_at + IDLE_S):
-                await self._learn_end(settings.within_ms)
+                await self._resolve_in_doubt(settings.within_ms)
             if self._settings != settings:
                 await self._drop_producers()
             if self._transaction is None or self._settings is None or self._settings.timeout_ms != settings.timeout_ms:
-                await self._take_over(settings)
+                await self._init_producer(settings)
         except BaseException:
             self.is_busy = False
             raise
@@ -184,7 +184,7 @@ class TransactionManager:
         for producer in self.producers.values():
             producer.seal()
 
-    async def delivered(self) -> None:
+    async def wait_for_delivery(self) -> None:
         """Wait until all records are stored, or raise the error of one that failed."""
         for producer in [*self.producers.values()]:
             await producer.flush()
@@ -219,7 +219,7 @@ class TransactionManager:
         await self._drop_producers()
         if self._is_doubtful:
             with contextlib.suppress(RaftmqError):
-                await self._learn_end(ABORT_MS)
+                await self._resolve_in_doubt(ABORT_MS)
 
     async def close(self) -> None:
         """Stop sending. An open transaction fails."""
@@ -232,11 +232,11 @@ class TransactionManager:
         for producer in producers.values():
             producer.fail(Unavailable("the transaction has ended", outcome=Outcome.NOT_APPLIED))
         for producer in producers.values():
-            await producer.stopped()
+            await producer.stop_senders()
 
     # -- calls to the coordinator ------------------------------------------------------------------------------------
 
-    async def _take_over(self, settings: TransactionSettings) -> None:
+    async def _init_producer(self, settings: TransactionSettings) -> None:
         """Get a producer id and epoch, and abort any transaction that a previous owner of the transactional id left
         open.
         """
@@ -245,9 +245,9 @@ class TransactionManager:
         if self._transaction is not None:
             request.producer_id = self._transaction.producer_id
             request.producer_epoch = self._transaction.producer_epoch
-        self._become(await self._call(rpc_methods.BEGIN_TRANSACTION, request, settings.within_ms))
+        self._adopt_identity(await self._call(rpc_methods.BEGIN_TRANSACTION, request, settings.within_ms))
 
-    async def _learn_end(self, within_ms: int) -> None:
+    async def _resolve_in_doubt(self, within_ms: int) -> None:
         """Resolve a previous transaction whose outcome is in doubt, by aborting it unless it has already committed."""
         try:
             await self._end(within_ms, commit=False)
@@ -261,7 +261,7 @@ class TransactionManager:
 
     async def _end(self, within_ms: int, *, commit: bool) -> None:
         request = transactions_pb2.EndTransactionRequest(transaction=self._transaction, commit=commit)
-        self._become(await self._call(rpc_methods.END_TRANSACTION, request, within_ms))
+        self._adopt_identity(await self._call(rpc_methods.END_TRANSACTION, request, within_ms))
         self._is_doubtful = False
 
     async def _call(self, method: Method[Request, Answer], request: Request, within_ms: int) -> Answer:
@@ -273,7 +273,7 @@ class TransactionManager:
             self._loss = FencedProducer(text, field="id")
             raise with_outcome(self._loss, error.outcome) from None
 
-    def _become(self, response: Answer) -> None:
+    def _adopt_identity(self, response: Answer) -> None:
         """Adopt the producer id and epoch for the next transaction."""
         self._used_at = asyncio.get_running_loop().time()
         self._transaction = types_pb2.Transaction(

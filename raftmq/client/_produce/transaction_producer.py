@@ -42,18 +42,18 @@ class TransactionProducer(Producer):
         self._open = True
 
     def fail(self, error: RaftmqError) -> None:
-        """Fail all records with `error`, and stop sending permanently. The caller must still await `stopped`."""
+        """Fail all records with `error`, and stop sending permanently. The caller must still await `stop_senders`."""
         self._open = False
         self._budget.close()
         for _, sender in sorted(self._senders.items()):
             sender.fail(error)
 
-    async def stopped(self) -> None:
+    async def stop_senders(self) -> None:
         for _, sender in sorted(self._senders.items()):
             await sender.stop()
 
-    def _finished(self, batch: ProducerBatch) -> None:
-        super()._finished(batch)
+    def _on_batch_finished(self, batch: ProducerBatch) -> None:
+        super()._on_batch_finished(batch)
         if batch.error is not None:
             batch.mark_errors_retrieved()
             self._user.fail(batch.error)

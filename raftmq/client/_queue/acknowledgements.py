@@ -16,7 +16,7 @@ from operator import attrgetter
 from typing import Any, NamedTuple, Protocol, TypeVar
 
 from raftmq.client._net import protobuf_conversion
-from raftmq.client._net.protobuf_conversion import checked, to_duration
+from raftmq.client._net.protobuf_conversion import to_duration, validating_constructor
 from raftmq.client._net.router import Reply, Request, Router
 from raftmq.client._produce.record_encoding import check_acks, to_record
 from raftmq.client._queue.stop_limit import StopLimit
@@ -192,7 +192,7 @@ class Settler:
         self._wake()
         return callback
 
-    def give_back(self, token: bytes) -> asyncio.Future[SettleResult]:
+    def release_unseen(self, token: bytes) -> asyncio.Future[SettleResult]:
         """Requeue a prefetched message that the application never received, without increasing its delivery count.
 
         The future raises the same errors as that of `settle`.
@@ -236,7 +236,7 @@ class Settler:
         Return the remaining milliseconds of the shortest lease, counted from the response, and the errors of the leases
         that were not extended, by index in `tokens`. Raises the last error if no node responded.
         """
-        request = checked(queue_pb2.ExtendRequest)(
+        request = validating_constructor(queue_pb2.ExtendRequest)(
             topic=self._topic,
             group=self._group,
             tokens=tokens,
@@ -244,7 +244,7 @@ class Settler:
             alone=alone,
         )
         response, _, doubtful = await self._call(rpc_methods.EXTEND, request)
-        refused = {failure.position: _rejection(failure.error, doubtful) for failure in response.failures}
+        refused = {failure.position: _to_settle_error(failure.error, doubtful) for failure in response.failures}
         return int(response.lease.ToMilliseconds()), refused
 
     async def ack_and_publish(
@@ -254,7 +254,7 @@ class Settler:
         records, or the last attempt's error, whose outcome is UNKNOWN if any attempt may have been applied.
         """
         check_acks(acks)
-        request = checked(queue_pb2.AckAndPublishRequest)(
+        request = validating_constructor(queue_pb2.AckAndPublishRequest)(
             topic=self._topic,
             group=self._group,
             tokens=tokens,
@@ -285,7 +285,7 @@ class Settler:
             )
             response, _, doubtful = await self._call(rpc_methods.ACK, request)
             for failure in response.failures:
-                raise _rejection(failure.error, doubtful)
+                raise _to_settle_error(failure.error, doubtful)
 
     # -- acknowledgements that travel with a poll ---------------------------------------------------------------------
 
@@ -293,7 +293,7 @@ class Settler:
         """Remove and return the pending acknowledgements, to be piggybacked on a Receive request. The leader then
         writes one log entry for both.
 
-        The caller must pass them to `acked` or `not_acked`.
+        The caller must pass them to `report_ack_results` or `requeue_acks`.
         """
         if not self._piggybacks:
             return []
@@ -304,7 +304,7 @@ class Settler:
         self._remove(acks)
         return acks
 
-    def acked(self, messages: Sequence[PendingSettle], response: queue_pb2.ReceiveResponse) -> None:
+    def report_ack_results(self, messages: Sequence[PendingSettle], response: queue_pb2.ReceiveResponse) -> None:
         """Report the results of the acknowledgements that were sent along with a Receive request.
 
         If the node runs an older release that ignored them, send them again in a request of their own.
@@ -314,9 +314,9 @@ class Settler:
             _resolve(messages, response.acked, doubtful=False)
         elif messages:
             self._piggybacks = False
-            self.not_acked(messages)
+            self.requeue_acks(messages)
 
-    def not_acked(self, messages: Sequence[PendingSettle]) -> None:
+    def requeue_acks(self, messages: Sequence[PendingSettle]) -> None:
         """Requeue the acknowledgements that were piggybacked on a failed Receive request, to be sent in a request of
         their own.
         """
@@ -331,7 +331,7 @@ class Settler:
         if self._pending:
             self._wake()
 
-    async def drained(self) -> None:
+    async def wait_until_drained(self) -> None:
         """Wait until every pending acknowledgement and rejection has succeeded or failed."""
         self._end_poll_wait()
         while self._pending or self._calls:
@@ -364,7 +364,7 @@ class Settler:
             self._remove(alike)
             call = asyncio.create_task(self._settle(options, alike), name="raftmq-queue-settle")
             self._calls.add(call)
-            call.add_done_callback(self._done)
+            call.add_done_callback(self._on_call_done)
 
     def _remove(self, taken: Sequence[PendingSettle]) -> None:
         """Remove acknowledgements and rejections from the pending list, because a request now carries them."""
@@ -375,7 +375,7 @@ class Settler:
             taken_ids = set(map(id, taken))
             self._pending = [pending for pending in self._pending if id(pending) not in taken_ids]
 
-    def _done(self, call: asyncio.Task[None]) -> None:
+    def _on_call_done(self, call: asyncio.Task[None]) -> None:
         self._calls.discard(call)
         if self._pending:
             self._wake()
@@ -419,7 +419,7 @@ class Settler:
                 doubt.note(error)
                 raise
 
-        async def retried() -> Reply:
+        async def call_with_retries() -> Reply:
             try:
                 return await self._router.policy.call(
                     attempt, lambda error: error.retriable, timeout_ms=self._timeout_ms
@@ -427,7 +427,7 @@ class Settler:
             except RaftmqError as error:
                 raise doubt.of(error) from None
 
-        response = await self._stop_limit.call(retried())
+        response = await self._stop_limit.call(call_with_retries())
         return response, attempts, doubt.is_there
 
 
@@ -444,14 +444,14 @@ def _resolve(messages: Sequence[PendingSettle], response: Any, *, doubtful: bool
         results: dict[int, SettleResult | BaseException] = {}
         for position in range(first, first + len(message.tokens)) if refused or already_processed or ended else ():
             if position in refused:
-                results[position - first] = _rejection(refused[position], doubtful or message.is_doubtful)
+                results[position - first] = _to_settle_error(refused[position], doubtful or message.is_doubtful)
             elif position in already_processed or position in ended:
                 results[position - first] = SettleResult(position in already_processed, position in ended)
         first += len(message.tokens)
         message.report(results)
 
 
-def _rejection(error: Any, doubtful: bool) -> RaftmqError:
+def _to_settle_error(error: Any, doubtful: bool) -> RaftmqError:
     """Convert the error with which the broker refused an acknowledgement or rejection to an exception.
 
     The outcome is UNKNOWN if `doubtful` is set, because an earlier attempt may have ended the lease.
@@ -469,32 +469,34 @@ def settle_request(
     match options.kind:
         case SettleKind.ACK:
             keys = processed_keys if any(processed_keys) else ()
-            ack = checked(queue_pb2.AckRequest)(topic=topic, group=group, tokens=tokens, processed_keys=keys)
+            ack = validating_constructor(queue_pb2.AckRequest)(
+                topic=topic, group=group, tokens=tokens, processed_keys=keys
+            )
             return rpc_methods.ACK, ack
         case SettleKind.RELEASE:
-            return rpc_methods.RELEASE, checked(queue_pb2.ReleaseRequest)(
+            return rpc_methods.RELEASE, validating_constructor(queue_pb2.ReleaseRequest)(
                 topic=topic, group=group, tokens=tokens, undelivered=options.undelivered
             )
         case SettleKind.RETRY:
-            retry = checked(queue_pb2.RetryRequest)(
+            retry = validating_constructor(queue_pb2.RetryRequest)(
                 topic=topic,
                 group=group,
                 tokens=tokens,
                 delay=None if options.delay_ms is None else to_duration(options.delay_ms, "delay_ms"),
-                error=_shortened(options.error),
+                error=_truncate_text(options.error),
             )
             return rpc_methods.RETRY, retry
         case SettleKind.PARK:
-            park = checked(queue_pb2.ParkRequest)(
+            park = validating_constructor(queue_pb2.ParkRequest)(
                 topic=topic,
                 group=group,
                 tokens=tokens,
-                reason=_shortened(options.reason, REASON_BYTES_MAX),
-                error=_shortened(options.error),
+                reason=_truncate_text(options.reason, REASON_BYTES_MAX),
+                error=_truncate_text(options.error),
             )
             return rpc_methods.PARK, park
 
 
-def _shortened(text: str, most: int = ERROR_BYTES_MAX) -> str:
+def _truncate_text(text: str, most: int = ERROR_BYTES_MAX) -> str:
     """Truncate `text` to the `most` bytes that the broker accepts, replacing any unpaired surrogates."""
     return text.encode(errors="replace")[:most].decode(errors="ignore")

@@ -44,10 +44,10 @@ class MessageSource(Protocol):
     def is_over(self) -> bool:
         """Whether the worker is closing, so that no more messages will arrive."""
 
-    def asks(self, tasks: int) -> None:
+    def request_messages(self, tasks: int) -> None:
         """Tell the worker that `tasks` more handler tasks are free to process a message."""
 
-    def around(self, handle: AsyncHandle) -> AsyncHandle:
+    def wrap_handler(self, handle: AsyncHandle) -> AsyncHandle:
         """Return `handle`, wrapped in a tracing span if the worker is traced."""
 
     def take(self, free: int) -> list[QueueMessage]:
@@ -56,7 +56,7 @@ class MessageSource(Protocol):
     def put_back(self, message: QueueMessage) -> None:
         """Return a message that the application has not seen to the front of the prefetch buffer."""
 
-    def waits(self, free: int) -> None:
+    def adjust_waiting(self, free: int) -> None:
         """Adjust the count of handler tasks that are waiting for a message by `free`, which may be negative."""
 
     def free_capacity(self, messages: Sequence[QueueMessage]) -> None:
@@ -71,7 +71,7 @@ class MessageSource(Protocol):
     def reporting_losses(self, on_lost: Callable[[Lease], None]) -> AbstractContextManager[None]:
         """Pass each lease that is lost during the block to `on_lost`."""
 
-    def stopping(self) -> AbstractContextManager[None]:
+    def limit_stop_time(self) -> AbstractContextManager[None]:
         """Make the acknowledgements and releases that the block waits for fail if they take long."""
 
 
@@ -82,7 +82,7 @@ class MessageHandler:
         self._source = source
         self._pool = ThreadPoolExecutor(concurrency, thread_name_prefix="raftmq-worker")  # starts threads when needed
         called = cast(AsyncHandle, handle) if is_async(handle) else ThreadedCallback(handle, self._pool)
-        self._handle = source.around(called)
+        self._handle = source.wrap_handler(called)
         self._concurrency = concurrency
         self._tasks: dict[QueueMessage, asyncio.Task[None]] = {}
         """The handler tasks in start order, so that simulated runs are repeatable."""
@@ -96,7 +96,7 @@ class MessageHandler:
         self._acks_in_flight = 0
         """The number of acknowledgements in flight."""
         self._acks_done = asyncio.Event()
-        self._report = self._acknowledged
+        self._report = self._on_acknowledged
         """Always the same object, so that acknowledgements of several calls can share a batch."""
         self._is_stopping = False
         self._exit: BaseException | None = None
@@ -125,7 +125,7 @@ class MessageHandler:
         stopping.add_done_callback(self._stop)
         start = self._loop.create_task
         tasks = self._tasks
-        work_on = self._work_on
+        work_on = self._process_message
         try:
             while not (self._is_stopping or self._source.is_over):
                 free = self._concurrency - self._working
@@ -139,7 +139,7 @@ class MessageHandler:
                     raise self._exit
             while self._working > len(self._finished):
                 await self._wait(0)
-            with self._source.stopping():
+            with self._source.limit_stop_time():
                 while settling := [task for task in self._tasks.values() if not task.done()]:
                     await asyncio.wait(settling)
                 self._finish()
@@ -152,7 +152,7 @@ class MessageHandler:
             ending = [*self._tasks.values(), stopping]
             for task in ending:
                 task.cancel()
-            with self._source.stopping():
+            with self._source.limit_stop_time():
                 await asyncio.wait(ending)
             self._finish()
             for message in reversed(self._tasks):  # their tasks were cancelled before they began
@@ -161,14 +161,14 @@ class MessageHandler:
 
     async def _wait(self, free: int) -> None:
         """Wait until the worker's state changes, for example because a message arrived or a handler finished."""
-        self._source.waits(free)
+        self._source.adjust_waiting(free)
         try:
             self._source.changed.clear()
             await self._source.changed.wait()
         finally:
-            self._source.waits(-free)
+            self._source.adjust_waiting(-free)
 
-    async def _work_on(self, message: QueueMessage) -> None:
+    async def _process_message(self, message: QueueMessage) -> None:
         error: BaseException | None
         try:
             try:
@@ -176,13 +176,13 @@ class MessageHandler:
                 error = await message._find_settle_error() if message._has_pending_settlement else None
             except GeneratorExit:
                 raise
-            except BaseException as raised:  # noqa: BLE001  `_hand_back` raises it again, or logs it
+            except BaseException as raised:  # noqa: BLE001  `_return_to_queue` raises it again, or logs it
                 error = raised
             if error is not None:
                 self._free(1)
                 self._failed.add(message)
                 try:
-                    await self._hand_back(message, error)
+                    await self._return_to_queue(message, error)
                 finally:
                     self._failed.discard(message)
                 return
@@ -208,27 +208,27 @@ class MessageHandler:
             self._acks_in_flight += len(unsettled)
             self._source.acknowledge(unsettled, self._report)
 
-    async def _hand_back(self, message: QueueMessage, error: BaseException) -> None:
+    async def _return_to_queue(self, message: QueueMessage, error: BaseException) -> None:
         """Return a message to the queue after its handler raised `error`, and log the error. The log includes the
         traceback, because the cause may lie deep in a library.
         """
         if isinstance(error, SystemExit | KeyboardInterrupt):
             self._exit = error
-            await message._hand_back(error)
+            await message._return_to_queue(error)
             self._source.changed.set()
             return
         if isinstance(error, asyncio.CancelledError) and is_cancelled():
-            await message._hand_back(error)
+            await message._return_to_queue(error)
             raise error
         end = ""
         try:
-            if not await message._hand_back(error):
+            if not await message._return_to_queue(error):
                 where = f"raftmq queue peek {message.topic} {message.group}"
                 end = f", on its last attempt: it is now a dead letter ({where}), unless the group drops dead letters"
         finally:
             _log.warning("%r was not handled%s: %r", message, end, error, exc_info=error)
 
-    def _acknowledged(self, messages: Sequence[QueueMessage], results: Results) -> None:
+    def _on_acknowledged(self, messages: Sequence[QueueMessage], results: Results) -> None:
         self._source.settled(messages)
         for position, result in results.items():
             if isinstance(result, BaseException):  # the message is redelivered, and processing continues
@@ -240,7 +240,7 @@ class MessageHandler:
     def _free(self, slots: int) -> None:
         """Mark `slots` handler tasks as free, and ask the queue consumer for that many more messages."""
         self._working -= slots
-        self._source.asks(slots)
+        self._source.request_messages(slots)
         self._source.changed.set()
 
     def _stop(self, stopping: asyncio.Task[bool]) -> None:

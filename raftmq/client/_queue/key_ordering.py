@@ -23,7 +23,7 @@ from collections.abc import Sequence
 from typing import Protocol
 
 from raftmq.client._queue.acknowledgements import SettleCallback, Settler, SettleResult
-from raftmq.client._queue.leases import Delivery
+from raftmq.client._queue.leases import LeasedDelivery
 from raftmq.client._queue.prefetch import IDLE_S
 from raftmq.client.queue_message import QueueMessage
 from raftmq.errors import LeaseExpired
@@ -37,12 +37,12 @@ class KeyRunOwner(Protocol):
 
     _runs: dict[KeyRun, None]
 
-    def _offer(self, message: QueueMessage) -> None: ...
+    def _make_available(self, message: QueueMessage) -> None: ...
     def _release(self, messages: Sequence[QueueMessage]) -> asyncio.Task[None]: ...
     def _settler(self, partition: int) -> Settler: ...
 
 
-def first_of_keys(worker: KeyRunOwner, messages: Sequence[QueueMessage]) -> list[QueueMessage]:
+def first_per_key(worker: KeyRunOwner, messages: Sequence[QueueMessage]) -> list[QueueMessage]:
     """Return the messages that can be processed now: the first one of each key, and all those without a key.
 
     The later messages of each key are queued in a `KeyRun`, which preserves their order.
@@ -70,7 +70,7 @@ class KeyRun:
         self.is_broken = False
         """Whether a background acknowledgement has failed, so that no later message may be acknowledged."""
         self._worker = worker
-        self._current: Delivery = messages[0].delivery
+        self._current: LeasedDelivery = messages[0].delivery
         self._behind = deque(messages[1:])
         self._held_back: list[tuple[bytes, SettleCallback]] = []
         self._in_flight = 0
@@ -81,12 +81,12 @@ class KeyRun:
         messages[0]._key_run = self
         worker._runs[self] = None
 
-    def go_on(self) -> None:
+    def release_next(self) -> None:
         """Make the next message with this key available to the application, now that the previous one is finished."""
         if self._behind:
             message = self._behind.popleft()
             message._key_run, self._current = self, message.delivery
-            self._worker._offer(message)
+            self._worker._make_available(message)
         if not self._behind:
             self.end()
 
@@ -113,14 +113,14 @@ class KeyRun:
 
     # -- acknowledgements, in order ----------------------------------------------------------------------------------
 
-    async def until_acknowledged(self) -> None:
+    async def wait_for_earlier_acks(self) -> None:
         """Wait until all earlier messages with this key are acknowledged.
 
         Raises LeaseExpired if one of them may be redelivered instead.
         """
         await self._is_idle.wait()
         if self.is_broken:
-            raise _overtakes()
+            raise _out_of_order_error()
 
     def acknowledge(self, message: QueueMessage, callback: SettleCallback) -> None:
         """Acknowledge `message` after its handler has returned, and move on to the next message with the same key.
@@ -133,7 +133,7 @@ class KeyRun:
         if not self._in_flight:
             self._send()
         if is_sure:
-            self.go_on()
+            self.release_next()
 
     def _send(self) -> None:
         acks = self._held_back
@@ -145,7 +145,7 @@ class KeyRun:
         self._is_idle.clear()
         if self.is_broken:
             for _, callback in acks:
-                callback.set_exception(_overtakes())
+                callback.set_exception(_out_of_order_error())
         else:
             self._worker._settler(self._current.partition).ack_together(acks)
 
@@ -155,7 +155,7 @@ class KeyRun:
             self.is_broken = True
             self.end()
         elif goes_on:
-            self.go_on()
+            self.release_next()
         if not self._in_flight:
             self._send()
 
@@ -184,5 +184,5 @@ class _RunCallback:
         self._run._on_settled(is_done=False, goes_on=False)
 
 
-def _overtakes() -> LeaseExpired:
+def _out_of_order_error() -> LeaseExpired:
     return LeaseExpired("an earlier message with the same key was not acknowledged: both will be redelivered in order")

@@ -56,13 +56,13 @@ class Lease:
         return max(0, self.length_ms - math.ceil(elapsed_ms))
 
     @property
-    def due(self) -> float:
+    def renew_at(self) -> float:
         """The event loop time at which to extend the lease, which is when a third of its duration has passed."""
         return self.since + self.length_ms / 3_000
 
 
 @dataclass(slots=True, eq=False)
-class Delivery:
+class LeasedDelivery:
     """Tracks one leased message for the worker, even after the application has dropped its `QueueMessage` object."""
 
     topic: str
@@ -95,9 +95,9 @@ class Leases:
         self._settler = settler
         self._freed = freed
         self._lease_ms = lease_ms
-        self._held: dict[Delivery, None] = {}
+        self._held: dict[LeasedDelivery, None] = {}
         """The held messages in order of arrival, so that simulated runs are repeatable."""
-        self._abandoned: dict[Delivery, None] = {}
+        self._abandoned: dict[LeasedDelivery, None] = {}
         """Messages that are not released yet, in the order in which they were abandoned."""
         self._loop = asyncio.get_running_loop()
         self._timer: asyncio.Handle | None = None
@@ -110,14 +110,14 @@ class Leases:
         self._releases: set[asyncio.Future[SettleResult]] = set()
         self.on_lost: dict[Callable[[Lease], None], None] = {}
         """Callbacks for each lease that the broker no longer extends, or that could not be extended in time."""
-        self._suspect: Delivery | None = None
+        self._suspect: LeasedDelivery | None = None
         self.has_no_suspect = asyncio.Event()
         """Cleared from `admit_suspect` until that message is forgotten."""
         self.has_no_suspect.set()
         self._has_warned = False
         self._is_closed = False
 
-    def admit_suspect(self, delivery: Delivery) -> bool:
+    def admit_suspect(self, delivery: LeasedDelivery) -> bool:
         """Return whether the worker may keep a suspect. It keeps one at a time, so a crash makes one dead letter."""
         if self._suspect is not None:
             return False
@@ -125,20 +125,20 @@ class Leases:
         self.has_no_suspect.clear()
         return True
 
-    def hold(self, deliveries: Iterable[Delivery], lease: Lease) -> None:
+    def start_renewing(self, deliveries: Iterable[LeasedDelivery], lease: Lease) -> None:
         """Start renewing the lease (visibility timeout) that these messages share, each time before it expires."""
         self._held.update(dict.fromkeys(deliveries))
         lease.ends_by = self._loop.time() + lease.length_ms / 1000
-        self._schedule(lease.due)
+        self._schedule(lease.renew_at)
 
-    def watch(self, delivery: Delivery) -> None:
+    def watch(self, delivery: LeasedDelivery) -> None:
         """Set a timer for when the message's lease must be extended or, if it is not extended automatically,
         expires.
         """
         lease = delivery.lease
-        self._schedule(lease.since + lease.length_ms / 1000 if lease.is_fixed else lease.due)
+        self._schedule(lease.since + lease.length_ms / 1000 if lease.is_fixed else lease.renew_at)
 
-    def free_capacity(self, deliveries: Iterable[Delivery]) -> None:
+    def free_capacity(self, deliveries: Iterable[LeasedDelivery]) -> None:
         """Stop counting these messages against the prefetch limit. Their leases are extended until they are
         acknowledged or rejected.
         """
@@ -151,7 +151,7 @@ class Leases:
         if count:
             self._freed(count)
 
-    def forget(self, *deliveries: Delivery) -> None:
+    def forget(self, *deliveries: LeasedDelivery) -> None:
         """Stop tracking these messages and extending their leases, because they are acknowledged, rejected or handed to
         another process.
         """
@@ -163,7 +163,7 @@ class Leases:
             self._suspect = None
             self.has_no_suspect.set()
 
-    def abandon(self, delivery: Delivery) -> bool:
+    def abandon(self, delivery: LeasedDelivery) -> bool:
         """Handle a message whose object the application discarded without acknowledging or rejecting it.
 
         It is released after one lease period, because otherwise this worker would get it again immediately. Returns
@@ -218,7 +218,7 @@ class Leases:
             if delivery.partition not in self._calls and self._is_kept(delivery, now):
                 leases.setdefault(delivery.partition, {})[delivery.lease] = delivery.token
         for partition, tokens in leases.items():
-            first = min(lease.due for lease in tokens)
+            first = min(lease.renew_at for lease in tokens)
             if first <= now:
                 self._warn_if_blocked(now - due, min(lease.length_ms for lease in tokens) / 1000)
                 call = self._loop.create_task(self._extend(partition, tokens), name="raftmq-queue-extend")
@@ -226,7 +226,7 @@ class Leases:
             else:
                 self._schedule(first)
 
-    def _is_kept(self, delivery: Delivery, now: float) -> bool:
+    def _is_kept(self, delivery: LeasedDelivery, now: float) -> bool:
         """Return whether to keep extending a message's lease. Stop tracking the message if the lease has expired."""
         lease = delivery.lease
         taken = delivery.taken
@@ -249,16 +249,16 @@ class Leases:
             )
         return True
 
-    def _release(self, delivery: Delivery) -> None:
+    def _release(self, delivery: LeasedDelivery) -> None:
         """Requeue a message that the application discarded without acknowledging it. If the request fails, the lease
         simply expires.
         """
         del self._abandoned[delivery]
         result = self._settler(delivery.partition).settle(delivery.token, SettleKind.RELEASE, None, "", "", b"")
         self._releases.add(result)
-        result.add_done_callback(self._released)
+        result.add_done_callback(self._on_release_done)
 
-    def _released(self, result: asyncio.Future[SettleResult]) -> None:
+    def _on_release_done(self, result: asyncio.Future[SettleResult]) -> None:
         self._releases.discard(result)
         if not result.cancelled():
             result.exception()  # marks the error as retrieved
@@ -278,14 +278,14 @@ class Leases:
                     lease.since = began
                     lease.ends_by = self._loop.time() + left_ms / 1000
                     if position in refused:
-                        self._loop.call_later(LOST_AFTER_S, self._lose, lease)
+                        self._loop.call_later(LOST_AFTER_S, self._report_lost, lease)
         except RaftmqError as error:
             _log.info("leases of partition %d were not extended: %r", partition, error)
             retry_s = RETRY_S
             if not error.retriable:
                 for lease in tokens:
                     lease.length_ms = 0
-                    self._loop.call_later(LOST_AFTER_S, self._lose, lease)
+                    self._loop.call_later(LOST_AFTER_S, self._report_lost, lease)
         finally:
             for expiry in expiries:
                 expiry.cancel()
@@ -295,9 +295,9 @@ class Leases:
     def _expire(self, lease: Lease) -> None:
         _log.warning("a lease could not be extended in time, so other workers may have its messages")
         lease.ends_by = math.inf
-        self._lose(lease)
+        self._report_lost(lease)
 
-    def _lose(self, lease: Lease) -> None:
+    def _report_lost(self, lease: Lease) -> None:
         for callback in list(self.on_lost):
             callback(lease)
 

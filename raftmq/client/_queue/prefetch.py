@@ -53,7 +53,7 @@ class Demand:
             self.most = max(before, tasks + PREFETCH_MAX)
         return self.most - before
 
-    def wanted(self, unstarted: int) -> int:
+    def count_to_fetch(self, unstarted: int) -> int:
         """Return how many more messages to fetch. `unstarted` is the number that are already prefetched or requested.
 
         A negative result is a surplus.
@@ -85,7 +85,7 @@ class Demand:
         """
         return self._ahead > 0 and not self._is_idle
 
-    def ask(self, now: float, tasks: int = 1) -> None:
+    def note_request(self, now: float, tasks: int = 1) -> None:
         """Record that `tasks` application tasks each want a message, and adapt the prefetch limit to their processing
         speed.
         """
@@ -97,7 +97,7 @@ class Demand:
         self._seen = now
         self._is_idle = False
 
-    def give(self, now: float) -> None:
+    def note_delivered(self, now: float) -> None:
         """Record that the application has received a message."""
         self._seen = self._given = now
         self._may_ask = False
@@ -112,7 +112,7 @@ class Demand:
         """Return the time at which the application counts as idle, unless it asks for a message first."""
         return self._seen + (IDLE_S if self._adapts and not self._may_ask else max(IDLE_S, lease_s))
 
-    def be_idle(self) -> None:
+    def become_idle(self) -> None:
         """Stop prefetching until the application asks for a message."""
         self._is_idle = True
         self._may_ask = False

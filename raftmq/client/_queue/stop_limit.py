@@ -22,7 +22,7 @@ class StopLimit:
         self._blocks = 0
 
     async def call(self, response: Awaitable[T]) -> T:
-        """Await `response`. Raises Unavailable if a `running` block has lasted for STOP_S."""
+        """Await `response`. Raises Unavailable if a `enforce` block has lasted for STOP_S."""
         try:
             async with asyncio.timeout_at(self._deadline) as timeout:
                 self._calls[timeout] = None
@@ -33,7 +33,7 @@ class StopLimit:
             del self._calls[timeout]
 
     @contextmanager
-    def running(self) -> Iterator[None]:
+    def enforce(self) -> Iterator[None]:
         if not self._blocks:
             self._set(asyncio.get_running_loop().time() + STOP_S)
         self._blocks += 1

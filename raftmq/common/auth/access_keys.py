@@ -64,12 +64,12 @@ def new_seed() -> bytes:
     return f"{secrets.token_hex(32)}\n".encode()
 
 
-def secret_of(seed: bytes, key_id: str, user: str) -> str:
+def derive_secret(seed: bytes, key_id: str, user: str) -> str:
     """Derive a secret of 40 capitals and digits (200 bits), which needs no escaping in ``sqs://ID:SECRET@``."""
     return base64.b32encode(hmac.digest(seed, f"secret {key_id} {user}".encode(), "sha256")[:25]).decode()
 
 
-def seeds_in(text: bytes) -> dict[str, bytes]:
+def parse_seeds(text: bytes) -> dict[str, bytes]:
     """Parse the file of seeds, which are the master secrets from which access key secrets are derived.
 
     Return the seeds in file order, each keyed by a fingerprint that does not reveal it. Lines that are not seeds are
@@ -130,14 +130,14 @@ class Seeds:
                 f"this node lacks the seed (master secret) from which access key {key.key_id} is derived: see the "
                 "node's log"
             )
-        return secret_of(seed, key.key_id, key.user)
+        return derive_secret(seed, key.key_id, key.user)
 
     def _is_stale(self) -> bool:
         return self._clock() - self._read_at >= READ_EVERY_S
 
     def _read(self, file: Path) -> Mapping[str, bytes]:
         try:
-            seeds = seeds_in(read(file))
+            seeds = parse_seeds(read(file))
         except CertificateError:
             return {}
         if seeds != self._seeds:

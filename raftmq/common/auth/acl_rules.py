@@ -114,7 +114,7 @@ class Rule:
     def key(self) -> tuple[str, Resource, str]:
         return self.user, self.resource, self.name
 
-    def reaches(self, vhost_prefix: str) -> bool:
+    def applies_to_vhost(self, vhost_prefix: str) -> bool:
         """Return whether this rule can match a queue or an exchange in the virtual host whose resource names have this
         prefix.
         """
@@ -133,7 +133,7 @@ class UserRules:
     prefix_lengths: frozenset[int] = field(default=frozenset(), compare=False)
     """The prefix lengths that a lookup tries. It may include those of deleted rules, so equality ignores it."""
 
-    def matching(self, resource: Resource, name: str) -> Iterator[Rule]:
+    def matching_rules(self, resource: Resource, name: str) -> Iterator[Rule]:
         if rule := self.by_name.get((resource, name)):
             yield rule
         shortest = 0  # The name of a group may contain the separator, but has no virtual host.
@@ -167,7 +167,7 @@ def with_rules(rules: Rules, changed: Collection[Rule]) -> Rules:
     for rule in changed:
         if rule.user not in by_user:
             user_rules = rules.get(rule.user)
-            by_user[rule.user] = {} if user_rules is None else copied(user_rules.by_name)
+            by_user[rule.user] = {} if user_rules is None else mutable_copy(user_rules.by_name)
             lengths[rule.user] = set(() if user_rules is None else user_rules.prefix_lengths)
         if rule.name.endswith("*"):
             lengths[rule.user].add(len(rule.name) - 1)
@@ -175,7 +175,7 @@ def with_rules(rules: Rules, changed: Collection[Rule]) -> Rules:
             by_user[rule.user][rule.resource, rule.name] = rule
         else:
             by_user[rule.user].pop((rule.resource, rule.name), None)
-    after = copied(rules)
+    after = mutable_copy(rules)
     for user, by_name in by_user.items():
         after[user] = UserRules(MappingProxyType(by_name), frozenset(lengths[user]))
         if not by_name:
@@ -183,7 +183,7 @@ def with_rules(rules: Rules, changed: Collection[Rule]) -> Rules:
     return MappingProxyType(after)
 
 
-def copied(mapping: Mapping[KeyT, ValueT]) -> dict[KeyT, ValueT]:
+def mutable_copy(mapping: Mapping[KeyT, ValueT]) -> dict[KeyT, ValueT]:
     """Return a mutable copy of a read-only mapping, thirty times as fast as ``dict(mapping)``.
 
     Speed matters because each metadata event copies the mappings that it changes, and ``dict`` reads a proxy key by
@@ -207,7 +207,7 @@ def rights(rules: Rules, user: str, resource: Resource, name: str, granted: Iter
     allowed = denied = 0
     for user_rules in (rules.get(user), rules.get(EVERYONE), *granted):
         if user_rules is not None:
-            for rule in user_rules.matching(resource, name):
+            for rule in user_rules.matching_rules(resource, name):
                 allowed |= rule.allow
                 denied |= rule.deny
     remaining = allowed & ~denied
@@ -217,10 +217,10 @@ def rights(rules: Rules, user: str, resource: Resource, name: str, granted: Iter
 def is_denied(rules: Rules, user: str, resource: Resource, name: str, operation: int) -> bool:
     """Return whether a rule explicitly denies the operation, as opposed to no rule allowing it."""
     rule_sets = (rules[who] for who in (user, EVERYONE) if who in rules)
-    return any(rule.deny & operation for user_rules in rule_sets for rule in user_rules.matching(resource, name))
+    return any(rule.deny & operation for user_rules in rule_sets for rule in user_rules.matching_rules(resource, name))
 
 
-def names(operations: int) -> list[str]:
+def operation_names(operations: int) -> list[str]:
     """Return the lowercase names of the operations in the bit mask, in their order."""
     return [operation.name.lower() for operation in Operation if operation & operations and operation.name]
 
@@ -237,12 +237,12 @@ def rule_from_proto(rule: rules_pb2.AccessRule, field: str) -> Rule:
             f"unknown resource type {rule.resource} in the ACL rule: use a topic, group, exchange or the cluster",
             field=f"{field}.resource",
         ) from None
-    allow = _operations(rule.allow, f"{field}.allow")
-    deny = _operations(rule.deny, f"{field}.deny")
+    allow = _operations_to_mask(rule.allow, f"{field}.allow")
+    deny = _operations_to_mask(rule.deny, f"{field}.deny")
     return Rule(rule.user, resource, rule.name, allow, deny)
 
 
-def _operations(numbers: Iterable[int], field: str) -> int:
+def _operations_to_mask(numbers: Iterable[int], field: str) -> int:
     """Convert the API's operation numbers to the log's bit mask, in which the first operation is the lowest bit."""
     mask = 0
     for number in numbers:
@@ -259,11 +259,11 @@ def rule_to_proto(rule: Rule) -> rules_pb2.AccessRule:
         user=rule.user,
         resource=rules_pb2.ResourceKind.ValueType(rule.resource),
         name=rule.name,
-        allow=_numbers(rule.allow),
-        deny=_numbers(rule.deny),
+        allow=_mask_to_operations(rule.allow),
+        deny=_mask_to_operations(rule.deny),
     )
 
 
-def _numbers(operations: int) -> list[rules_pb2.AccessOperation.ValueType]:
+def _mask_to_operations(operations: int) -> list[rules_pb2.AccessOperation.ValueType]:
     bits = (int(operation) for operation in Operation)
     return [rules_pb2.AccessOperation.ValueType(bit.bit_length()) for bit in bits if operations & bit]

@@ -94,11 +94,11 @@ class AuditLog:
         self._listener = QueueListener(self._lines, self._file)
         self._listener.start()
 
-    def changed(self, event: AuditEvent) -> None:
+    def log_change(self, event: AuditEvent) -> None:
         """Log a change to the cluster, or a failed attempt at one."""
         self._write(event)
 
-    def refused(self, event: AuditEvent) -> None:
+    def log_denial(self, event: AuditEvent) -> None:
         """Log a denied request, unless this caller has exceeded its per-second limit of logged denials."""
         second = int(self._now().timestamp())
         if second != self._second:
@@ -116,13 +116,13 @@ class AuditLog:
         The name is empty if the access key is unknown.
         """
         resources = (f"user {name}",) if name else ()
-        self.refused(AuditEvent(ANONYMOUS, LOGIN, resources, "UNAUTHENTICATED", address))
+        self.log_denial(AuditEvent(ANONYMOUS, LOGIN, resources, "UNAUTHENTICATED", address))
 
-    def token_rejected(self, error: RaftmqError, address: str, issuer: str = "") -> None:
+    def log_rejected_token(self, error: RaftmqError, address: str, issuer: str = "") -> None:
         """Log a failed single sign-on or a rejected JSON Web Token, with the user that its issuer named, if known."""
         named = {"user": error.metadata.get("user"), "issuer": issuer}
         resources = [f"{kind} {name}" for kind, name in named.items() if name]
-        self.refused(AuditEvent(ANONYMOUS, LOGIN, resources, error.reason, address, error.message))
+        self.log_denial(AuditEvent(ANONYMOUS, LOGIN, resources, error.reason, address, error.message))
 
     def reopen(self) -> None:
         """Open the file again for the next line, in case it has been moved away."""

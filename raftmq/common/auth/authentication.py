@@ -26,7 +26,7 @@ from raftmq.common.auth.access_keys import AccessKey, Seeds, UnknownKey
 from raftmq.common.auth.jwt_tokens import CLOCK_SKEW_S, TokenVerifier
 from raftmq.common.auth.login_throttle import GuessLimits, network_of
 from raftmq.common.auth.principals import NO_USER_IN_CERTIFICATE, Caller
-from raftmq.common.auth.scram import MECHANISMS, ScramError, ServerExchange, Verifier, decoy, is_blank, matches
+from raftmq.common.auth.scram import MECHANISMS, ScramError, ServerExchange, Verifier, decoy_verifier, is_blank, matches
 from raftmq.common.auth.sessions import LIFETIME_S, PREFIX, Session, SessionKind, SessionSigner
 from raftmq.common.auth.token_groups import TokenGroup, stable_id
 from raftmq.common.auth.token_identity import Claims, Identity, Issuer
@@ -123,9 +123,9 @@ class Authenticator:
         """
         if not is_encrypted and authorization.partition(" ")[0].lower() == "basic":  # even if the password is cached
             raise Unauthenticated("a password is accepted over TLS only: connect with TLS")
-        return self.recall(authorization) or await self._check(authorization, address)
+        return self.cached_caller(authorization) or await self._check(authorization, address)
 
-    def recall(self, authorization: str) -> Caller | None:
+    def cached_caller(self, authorization: str) -> Caller | None:
         """Look up an ``authorization`` value in the cache of verified credentials, and return its caller if still
         valid.
         """
@@ -134,7 +134,7 @@ class Authenticator:
             return None
         users = self._users()
         if cached_login.users is not users:
-            if cached_login.session is None or ended(cached_login.session, users):
+            if cached_login.session is None or is_session_revoked(cached_login.session, users):
                 return None
             cached_login.users = users
         return cached_login.caller
@@ -153,7 +153,7 @@ class Authenticator:
         expires_s = self._clock() + TRUSTED_S
         match scheme.lower():
             case "bearer" if credential.startswith(PREFIX):
-                session = self.session(credential)
+                session = self.verify_session(credential)
                 self._check_issuer(session)
                 caller = Caller.user(session.name, session.proven_until_s, self.groups(session.group_ids))
                 expires_s = session.expires_s
@@ -166,7 +166,7 @@ class Authenticator:
                     "the token is not a session token of this cluster, and no other token issuers are configured"
                 )
             case "basic":
-                caller = await self._by_password(credential, address)
+                caller = await self._authenticate_password(credential, address)
             case _:
                 raise Unauthenticated("'authorization' must begin with 'Bearer' or 'Basic'")
         if not caller.name:
@@ -185,19 +185,19 @@ class Authenticator:
             self._note_rejected_token(error, address)
             raise
 
-    def session(self, token: str) -> Session:
+    def verify_session(self, token: str) -> Session:
         """Verify a session token, and return its session.
 
         Raises Unauthenticated if the token is invalid, expired or revoked, and NotReady if this node does not have the
         cluster's signing secret yet.
         """
         users = self._users()
-        session = self._signing(users).read(token)
+        session = self._session_signer(users).read(token)
         if session is None:
             raise Unauthenticated("the session does not belong to this cluster: sign in again")
         if session.expires_s <= self._clock():
             raise Unauthenticated("the session has expired: sign in again")
-        if ended(session, users):
+        if is_session_revoked(session, users):
             raise Unauthenticated(
                 "the session has ended: its user has logged out, was deleted or changed their password"
             )
@@ -218,7 +218,7 @@ class Authenticator:
         groups_by_id = {} if self._tokens is None else self._tokens.groups
         return frozenset(groups_by_id[group_id] for group_id in ids if group_id in groups_by_id)
 
-    async def _by_password(self, credential: str, address: str) -> Caller:
+    async def _authenticate_password(self, credential: str, address: str) -> Caller:
         try:
             name, colon, password = base64.b64decode(credential, validate=True).decode().partition(":")
         except (binascii.Error, ValueError):
@@ -239,8 +239,8 @@ class Authenticator:
                 self._wrong[shown] = version
                 if len(self._wrong) > REMEMBERED:
                     self._wrong.popitem(last=False)
-                self._failed(name, address)
-        self._limits.succeeded(name, address)
+                self._reject_login(name, address)
+        self._limits.note_success(name, address)
         return Caller.user(name)
 
     def _password_check(self, name: str) -> Callable[[str], bool]:
@@ -278,7 +278,7 @@ class Authenticator:
             self._key_limits.failed(key_id, source)
             self.note_failure(key.user, address)
             raise Unauthenticated("the signature does not match the request and the access key's secret")
-        self._key_limits.succeeded(key_id, source)
+        self._key_limits.note_success(key_id, source)
         return Caller.user(key.user, 0)
 
     # -- logins ------------------------------------------------------------------------------------------------------
@@ -304,14 +304,14 @@ class Authenticator:
         except ScramError as error:
             raise InvalidArgument(str(error), field="data") from None
         if signature is None or await asyncio.to_thread(is_blank, verifier):
-            self._failed(exchange.user, address)
-        self._limits.succeeded(exchange.user, address)
+            self._reject_login(exchange.user, address)
+        self._limits.note_success(exchange.user, address)
         return signature, self.sign_in(SessionKind.PASSWORD, exchange.user, version)
 
     def _verifier(self, name: str, mechanism: str) -> Verifier:
         users = self._users()
         secret = users.secret or self.cluster_id.encode()  # without a secret there are no users to hide
-        return users.verifier(name, mechanism) or decoy(mechanism, name, secret)
+        return users.verifier(name, mechanism) or decoy_verifier(mechanism, name, secret)
 
     def sign_in(
         self, kind: SessionKind, name: str, version: int = 0, until_s: int = 2**62, lifetime_s: int = LIFETIME_S
@@ -329,7 +329,7 @@ class Authenticator:
         while users.has_ended(session.name, session.expires_s):
             # A login in the same second as a logout gets another session.
             session = replace(session, expires_s=session.expires_s + 1)
-        return SignedIn(caller, self._signing(users).sign(session), session.expires_s)
+        return SignedIn(caller, self._session_signer(users).sign(session), session.expires_s)
 
     async def verify_id_token(self, token: str, issuer: Issuer, client_id: str, nonce: str) -> Claims:
         """Return the claims of an OpenID provider's ID token. Raises Unauthenticated or Unavailable."""
@@ -375,20 +375,20 @@ class Authenticator:
         """Return the time until a login expires. It is at least 1, because Kafka's clients take 0 for no limit."""
         return max(1, int((signed_in.expires_s - self._clock()) * 1000))
 
-    def _signing(self, users: UserDirectory) -> SessionSigner:
+    def _session_signer(self, users: UserDirectory) -> SessionSigner:
         if self._signer is None:
             if not users.secret:
                 raise NotReady("this node has not yet received the cluster's secret for signing sessions")
             self._signer = SessionSigner(users.secret, self.cluster_id)  # the secret never changes
         return self._signer
 
-    def _failed(self, name: str, address: str) -> NoReturn:
+    def _reject_login(self, name: str, address: str) -> NoReturn:
         self._limits.failed(name, address)
         self.note_failure(name, address)
         raise Unauthenticated(WRONG)
 
 
-def ended(session: Session, users: UserDirectory) -> bool:
+def is_session_revoked(session: Session, users: UserDirectory) -> bool:
     """Return whether a session was revoked by a logout, the user's deletion or a password change.
 
     If this node's metadata is older than the login, the session is trusted on the strength of its signature.

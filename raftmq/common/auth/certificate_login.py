@@ -82,7 +82,7 @@ def check_assertion(
         )
     user = certified_name(*subject_names(chain[0]), user_name_from)
     if watch is not None:
-        watch.saw_pem(user, chain[0].public_bytes(Encoding.PEM))
+        watch.note_pem(user, chain[0].public_bytes(Encoding.PEM))
     return user, int(chain[0].not_valid_after_utc.timestamp())
 
 

@@ -68,7 +68,7 @@ class _Keys:
     problem: str = ""
     reading: asyncio.Lock = field(default_factory=asyncio.Lock)
 
-    def of(self, key_id: str) -> list[_Key]:
+    def matching_keys(self, key_id: str) -> list[_Key]:
         return [key for key in self.found if not key_id or not key.id or key.id == key_id]
 
 
@@ -98,7 +98,9 @@ class TokenVerifier:
             raise Unauthenticated("the token's issuer is not one that this cluster accepts")
         audiences = named if isinstance(named := unverified.get("aud"), list) else [named]
         issuer = next((entry for entry in reversed(entries) if entry.audience in audiences), entries[-1])
-        identity = identity_of(_checked(token, issuer, issuer.audience, await self._signers(issuer, header)), issuer)
+        identity = identity_of(
+            _verify_claims(token, issuer, issuer.audience, await self._candidate_keys(issuer, header)), issuer
+        )
         log_warning(identity, issuer)
         return identity
 
@@ -110,22 +112,22 @@ class TokenVerifier:
         header, unverified = _parse(token)
         if unverified.get("iss") != issuer.issuer:
             raise Unauthenticated("the ID token comes from another issuer than the login")
-        claims = _checked(token, issuer, client_id, await self._signers(issuer, header))
+        claims = _verify_claims(token, issuer, client_id, await self._candidate_keys(issuer, header))
         if claims.get("azp", client_id) != client_id:
             raise Unauthenticated("the ID token was issued to another client")
         if claims.get("nonce") != nonce:
             raise Unauthenticated("the ID token belongs to another login")
         return claims
 
-    async def _signers(self, issuer: Issuer, header: Claims) -> list[_Key]:
+    async def _candidate_keys(self, issuer: Issuer, header: Claims) -> list[_Key]:
         """Return the issuer's keys that may have signed a token with this header."""
         keys = self._keys[issuer.keys]
         key_id = str(header.get("kid", ""))
-        if not keys.of(key_id) or (self._clock() - keys.read_at > KEEP_S and not keys.reading.locked()):
+        if not keys.matching_keys(key_id) or (self._clock() - keys.read_at > KEEP_S and not keys.reading.locked()):
             await self._read_again(issuer, keys)
-        if not keys.found or (keys.problem and not keys.of(key_id)):
+        if not keys.found or (keys.problem and not keys.matching_keys(key_id)):
             raise Unavailable(f"the keys of the token's issuer cannot be read: {keys.problem}")
-        return [key for key in keys.of(key_id) if header.get("alg") in key.algorithms]
+        return [key for key in keys.matching_keys(key_id) if header.get("alg") in key.algorithms]
 
     async def _read_again(self, issuer: Issuer, keys: _Keys) -> None:
         async with keys.reading:  # several tokens may wait for the same keys
@@ -157,7 +159,7 @@ def _parse(token: str) -> tuple[Claims, Claims]:
         raise Unauthenticated("the token is neither a session of this cluster nor a JSON web token") from None
 
 
-def _checked(token: str, issuer: Issuer, audience: str, keys: Iterable[_Key]) -> dict[str, Any]:
+def _verify_claims(token: str, issuer: Issuer, audience: str, keys: Iterable[_Key]) -> dict[str, Any]:
     import jwt
 
     for key in keys:
@@ -210,7 +212,7 @@ def read_keys(source: str | Path) -> tuple[_Key, ...]:
     if len(data) > KEYS_BYTES_MAX:
         raise ValueError(f"{source} has more than {KEYS_BYTES_MAX} bytes, which is too large for a key file")
     data = data.removeprefix(BOM_UTF8)
-    keys = _of_pem(data) if data.lstrip().startswith(b"-----BEGIN") else _of_key_set(data)
+    keys = _parse_pem_keys(data) if data.lstrip().startswith(b"-----BEGIN") else _parse_key_set(data)
     if not keys:
         raise ValueError(f"{source} contains no usable public key: a key must be {USABLE}")
     return tuple(keys[:KEYS_MAX])
@@ -243,7 +245,7 @@ def _fetch(address: str) -> bytes:
         raise OSError(f"{address} answers with status {error.code}{hint}") from None
 
 
-def _of_pem(data: bytes) -> list[_Key]:
+def _parse_pem_keys(data: bytes) -> list[_Key]:
     """Parse a sequence of PEM public keys and certificates."""
     from cryptography import x509
     from cryptography.hazmat.primitives.serialization import load_pem_public_key
@@ -262,7 +264,7 @@ def _of_pem(data: bytes) -> list[_Key]:
     return [key for key in keys if key.algorithms]
 
 
-def _of_key_set(data: bytes) -> list[_Key]:
+def _parse_key_set(data: bytes) -> list[_Key]:
     """Parse a JSON web key set (RFC 7517), skipping the keys that this version cannot use."""
     import jwt
 

@@ -35,15 +35,15 @@ class _Allowance:
 
     def wait_s(self, key: Hashable, now: float) -> float:
         """Return the seconds until the rate limit allows another failed login for `key`, or 0 if it allows one now."""
-        return max(0.0, (self._left_over(key, now) - self._at_once + 1) / self._per_s)
+        return max(0.0, (self._unrefilled_count(key, now) - self._at_once + 1) / self._per_s)
 
     def spend(self, key: Hashable, now: float) -> None:
-        self._spent[key] = self._left_over(key, now) + 1, now
+        self._spent[key] = self._unrefilled_count(key, now) + 1, now
         self._spent.move_to_end(key)
         if len(self._spent) > KEPT:
             self._spent.popitem(last=False)
 
-    def _left_over(self, key: Hashable, now: float) -> float:
+    def _unrefilled_count(self, key: Hashable, now: float) -> float:
         spent, at = self._spent.get(key, (0.0, now))
         return max(0.0, spent - (now - at) * self._per_s)
 
@@ -86,7 +86,7 @@ class GuessLimits:
             self._of_address.spend(network, now)
             self._of_user.spend(user, now)
 
-    def succeeded(self, user: str, address: str) -> None:
+    def note_success(self, user: str, address: str) -> None:
         login = user, network_of(address)
         self._known[login] = None
         self._known.move_to_end(login)

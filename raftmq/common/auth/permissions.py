@@ -18,7 +18,7 @@ Sees = Callable[[Resource, str], bool]
 """A function that returns whether the caller may describe the resource with this type and name."""
 
 
-def everything(_resource: Resource, _name: str) -> bool:
+def allow_everything(_resource: Resource, _name: str) -> bool:
     """A visibility filter that allows every resource. It is used for the cluster's own nodes, and when ACLs are off."""
     return True
 
@@ -83,7 +83,9 @@ class Permissions:
         if caller.kind is CallerKind.NODE or caller.name in self.administrators:
             return True
         return any(
-            rule.resource is resource and rule.allow & operation and (vhost is None or rule.reaches(vhost.prefix))
+            rule.resource is resource
+            and rule.allow & operation
+            and (vhost is None or rule.applies_to_vhost(vhost.prefix))
             for rule in self._rules_of(caller)
         )
 
@@ -94,10 +96,10 @@ class Permissions:
         """
         if not vhost.prefix or caller.kind is CallerKind.NODE or caller.name in self.administrators:
             return True
-        return any(rule.allow and rule.reaches(vhost.prefix) for rule in self._rules_of(caller))
+        return any(rule.allow and rule.applies_to_vhost(vhost.prefix) for rule in self._rules_of(caller))
 
     def _rules_of(self, caller: Caller) -> Iterator[Rule]:
-        users = (*map(self._rules().get, (caller.name, EVERYONE)), *caller.granted)
+        users = (*map(self._rules().get, (caller.name, EVERYONE)), *caller.group_rules)
         return (rule for its_rules in users if its_rules is not None for rule in its_rules.by_name.values())
 
     def may_describe(self, caller: Caller, resource: Resource, name: str) -> bool:
@@ -110,5 +112,5 @@ class Permissions:
         if caller.kind is not CallerKind.USER:
             return 0
         if resource is Resource.TOPIC and is_own(name):
-            return rights(rules, caller.name, Resource.CLUSTER, "", caller.granted) & Operation.DESCRIBE.value
-        return rights(rules, caller.name, resource, name, caller.granted)
+            return rights(rules, caller.name, Resource.CLUSTER, "", caller.group_rules) & Operation.DESCRIBE.value
+        return rights(rules, caller.name, resource, name, caller.group_rules)

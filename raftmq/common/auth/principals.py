@@ -57,7 +57,7 @@ class Caller:
         return ANONYMOUS if user_name_problem(name) else cls(CallerKind.USER, name, proven_until_s, groups)
 
     @classmethod
-    def let_in(cls, name: str, groups: frozenset[TokenGroup] = frozenset()) -> Caller:
+    def authenticated(cls, name: str, groups: frozenset[TokenGroup] = frozenset()) -> Caller:
         """Return the caller for a user name that a trusted certificate or another node has already authenticated.
 
         An invalid user name gives `UNNAMED`.
@@ -65,7 +65,7 @@ class Caller:
         return UNNAMED if user_name_problem(name) else cls(CallerKind.USER, name, groups=groups)
 
     @property
-    def granted(self) -> list[UserRules]:
+    def group_rules(self) -> list[UserRules]:
         """The ACL rules that the caller has through its groups."""
         return [group.rules for group in self.groups]
 
@@ -78,13 +78,15 @@ UNNAMED = Caller(CallerKind.UNNAMED)
 ANONYMOUS = Caller(CallerKind.ANONYMOUS)
 
 
-def by_certificate(certificate: Mapping[str, Any] | None, user_name_from: AlternativeNameKind | None = None) -> Caller:
+def caller_from_certificate(
+    certificate: Mapping[str, Any] | None, user_name_from: AlternativeNameKind | None = None
+) -> Caller:
     """Return the caller for a peer `certificate` from Python's ``ssl``. Without one, the caller is anonymous."""
     if not certificate:
         return ANONYMOUS
     names = (value for part in certificate.get("subject", ()) for name, value in part if name == "commonName")
     alternatives = ((kind.lower(), name) for kind, name in certificate.get("subjectAltName", ()))
-    return Caller.let_in(certified_name(next(names, None), alternatives, user_name_from))
+    return Caller.authenticated(certified_name(next(names, None), alternatives, user_name_from))
 
 
 def certified_name(

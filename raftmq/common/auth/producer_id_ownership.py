@@ -38,7 +38,7 @@ class ProducerOwners:
         self._ensure_secret = ensure_secret
         self._mark = lru_cache(MARKS_MAX)(self._make_mark)
 
-    async def own(self, caller: Caller, first: int) -> int:
+    async def tag_with_owner(self, caller: Caller, first: int) -> int:
         """Tag the producer id `first` in its high bits as belonging to `caller`, and return the tagged id.
 
         `first` is the start of a range of ids. The tag is derived from the user name and the cluster secret.

@@ -61,7 +61,9 @@ class Verifier:
 def make_verifier(mechanism: str, password: str, salt: bytes = b"", iterations: int = ITERATIONS) -> Verifier:
     """Derive a verifier, which takes some milliseconds by design. An empty `salt` is replaced by a random one."""
     salt = salt or secrets.token_bytes(SALT_BYTES)
-    return verifier_of_salted_password(mechanism, _salted(mechanism, password, salt, iterations), salt, iterations)
+    return verifier_of_salted_password(
+        mechanism, _salted_password(mechanism, password, salt, iterations), salt, iterations
+    )
 
 
 def verifier_of_salted_password(mechanism: str, salted: bytes, salt: bytes, iterations: int) -> Verifier:
@@ -77,7 +79,9 @@ def make_verifiers(password: str) -> tuple[Verifier, ...]:
 
 def matches(verifier: Verifier, password: str) -> bool:
     """Return whether `password` matches the verifier. This takes some milliseconds by design."""
-    client_key, _ = _keys(verifier.mechanism, _salted(verifier.mechanism, password, verifier.salt, verifier.iterations))
+    client_key, _ = _keys(
+        verifier.mechanism, _salted_password(verifier.mechanism, password, verifier.salt, verifier.iterations)
+    )
     return hmac.compare_digest(_hash(verifier.mechanism, client_key), verifier.stored_key)
 
 
@@ -87,7 +91,7 @@ def is_blank(verifier: Verifier) -> bool:
     return matches(verifier, "")
 
 
-def decoy(mechanism: str, user: str, secret: bytes) -> Verifier:
+def decoy_verifier(mechanism: str, user: str, secret: bytes) -> Verifier:
     """Return a decoy verifier for a user that does not exist.
 
     Like a real one, it always has the same salt for a name, but no password matches it. `secret` must be known only to
@@ -104,10 +108,10 @@ class ClientExchange:
         self._mechanism = mechanism
         self._password = password
         self._nonce = (nonce or secrets.token_urlsafe(24)).encode()
-        self._bare = b"n=" + _escaped(user) + b",r=" + self._nonce
+        self._bare = b"n=" + _escape_name(user) + b",r=" + self._nonce
         self._signature = b""
 
-    def first(self) -> bytes:
+    def first_message(self) -> bytes:
         return b"n,," + self._bare
 
     def proof(self, challenge: bytes) -> bytes:
@@ -115,9 +119,9 @@ class ClientExchange:
 
         Raises ScramError.
         """
-        attributes = _attributes(challenge, "rsi")
+        attributes = _parse_attributes(challenge, "rsi")
         nonce = attributes["r"]
-        salt = _decoded(attributes["s"])
+        salt = _decode_base64(attributes["s"])
         iterations = int(attributes["i"]) if attributes["i"].isdigit() else 0
         if not nonce.startswith(self._nonce) or len(nonce) == len(self._nonce):
             raise ScramError("the server's SCRAM nonce does not extend the nonce that the client sent")
@@ -127,7 +131,9 @@ class ClientExchange:
             )
         last = b"c=biws,r=" + nonce
         auth_message = b",".join((self._bare, challenge, last))
-        client_key, server_key = _keys(self._mechanism, _salted(self._mechanism, self._password, salt, iterations))
+        client_key, server_key = _keys(
+            self._mechanism, _salted_password(self._mechanism, self._password, salt, iterations)
+        )
         signature = _mac(self._mechanism, _hash(self._mechanism, client_key), auth_message)
         self._signature = _mac(self._mechanism, server_key, auth_message)
         return last + b",p=" + base64.b64encode(_xor(client_key, signature))
@@ -136,7 +142,7 @@ class ClientExchange:
         """Verify the server's signature. Raises ScramError if the server cannot prove that it has this user's
         verifier.
         """
-        given = _decoded(_attributes(signature, "v")["v"])
+        given = _decode_base64(_parse_attributes(signature, "v")["v"])
         if not self._signature or not hmac.compare_digest(given, self._signature):
             raise ScramError(
                 "the server's signature is invalid: it does not know this user's password, and may be an impostor"
@@ -154,7 +160,7 @@ class ServerExchange:
         self._mechanism = mechanism
         self._header = header[0]
         self._bare = first[header.end() :]
-        attributes = _attributes(self._bare, "nr")
+        attributes = _parse_attributes(self._bare, "nr")
         self.user = unescaped_name(attributes["n"])
         if header[2] and unescaped_name(header[2]) != self.user:
             raise ScramError("signing in on behalf of another user is not supported")
@@ -180,17 +186,17 @@ class ServerExchange:
         """
         verifier = self._verifier
         assert verifier is not None, "the challenge comes first"
-        attributes = _attributes(proof, "crp")
+        attributes = _parse_attributes(proof, "crp")
         # librdkafka before 2.6.1 repeats its own part at the start of the nonce. The server's part is still included.
         if (
             attributes["r"] not in (self._nonce, self._clients_nonce + self._nonce)
-            or _decoded(attributes["c"]) != self._header
+            or _decode_base64(attributes["c"]) != self._header
         ):
             raise ScramError("the client's SCRAM proof belongs to another login attempt")
         last = proof.rpartition(b",p=")[0]
         auth_message = b",".join((self._bare, self._challenge, last))
         signature = _mac(self._mechanism, verifier.stored_key, auth_message)
-        given = _decoded(attributes["p"])
+        given = _decode_base64(attributes["p"])
         if len(given) != len(signature):
             return None
         if not hmac.compare_digest(_hash(self._mechanism, _xor(given, signature)), verifier.stored_key):
@@ -198,7 +204,7 @@ class ServerExchange:
         return b"v=" + base64.b64encode(_mac(self._mechanism, verifier.server_key, auth_message))
 
 
-def _salted(mechanism: str, password: str, salt: bytes, iterations: int) -> bytes:
+def _salted_password(mechanism: str, password: str, salt: bytes, iterations: int) -> bytes:
     return hashlib.pbkdf2_hmac(MECHANISMS[mechanism], password.encode(), salt, iterations)
 
 
@@ -219,7 +225,7 @@ def _xor(left: bytes, right: bytes) -> bytes:
     return bytes(a ^ b for a, b in zip(left, right, strict=True))
 
 
-def _attributes(message: bytes, names: str) -> dict[str, bytes]:
+def _parse_attributes(message: bytes, names: str) -> dict[str, bytes]:
     """Parse the attributes `names`, with which `message` must begin in this order.
 
     More attributes may follow. A leading ``m``, which marks a mandatory extension, is rejected. Raises ScramError.
@@ -235,14 +241,14 @@ def _attributes(message: bytes, names: str) -> dict[str, bytes]:
     return attributes
 
 
-def _decoded(text: bytes) -> bytes:
+def _decode_base64(text: bytes) -> bytes:
     try:
         return base64.b64decode(text, validate=True)
     except binascii.Error:
         raise ScramError("the SCRAM message has an attribute that is not valid base64") from None
 
 
-def _escaped(name: str) -> bytes:
+def _escape_name(name: str) -> bytes:
     return name.replace("=", "=3D").replace(",", "=2C").encode()
 
 

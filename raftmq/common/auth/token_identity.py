@@ -64,7 +64,7 @@ def identity_of(claims: Claims, issuer: Issuer, *, may_be_service: bool = True) 
     groups = frozenset(issuer.groups[name] for name in names if name in issuer.groups)
     if may_be_person and claims.get(issuer.claim) is None:
         groups = frozenset()
-    warning = _overage(claims, issuer.groups_claim) if issuer.groups and not names else ""
+    warning = _describe_group_overage(claims, issuer.groups_claim) if issuer.groups and not names else ""
     return Identity(name, int(claims["exp"]), groups, names, warning)
 
 
@@ -103,7 +103,7 @@ def _is_unverified(claims: Claims) -> bool:
     return claims.get("email_verified", True) not in (True, "true")
 
 
-def _overage(claims: Claims, claim: str) -> str:
+def _describe_group_overage(claims: Claims, claim: str) -> str:
     """Describe the marker that Entra ID sends in place of more than 200 groups, or return "" if there is none."""
     elsewhere = claims.get("_claim_names")
     if isinstance(elsewhere, Mapping) and claim in elsewhere:
@@ -126,7 +126,7 @@ def lacks_name(claims: Claims, issuer: Issuer) -> bool:
 def lacks_groups(claims: Claims, issuer: Issuer) -> bool:
     """Return whether an ID token leaves out groups that could give roles, and that UserInfo may have."""
     claim = issuer.groups_claim
-    return bool(issuer.groups) and not claimed_names(claims, claim) and not _overage(claims, claim)
+    return bool(issuer.groups) and not claimed_names(claims, claim) and not _describe_group_overage(claims, claim)
 
 
 def with_user_info(claims: Claims, user_info: Claims) -> Claims:

@@ -41,7 +41,7 @@ class Authority:
     def create(cls, name: str, days: int = AUTHORITY_DAYS) -> Authority:
         key = ec.generate_private_key(ec.SECP256R1())
         named = _common_name(name)
-        draft = _draft(named, named, key, key.public_key(), days)
+        draft = _certificate_builder(named, named, key, key.public_key(), days)
         draft = draft.add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
         signs_only = x509.KeyUsage(
             digital_signature=False, content_commitment=False, key_encipherment=False, data_encipherment=False,
@@ -86,17 +86,17 @@ class Authority:
         `name` is the common name, and `names` are the DNS names and IP addresses.
         """
         key = ec.generate_private_key(ec.SECP256R1())
-        draft = _draft(_common_name(name), self._certificate.subject, self._key, key.public_key(), days)
+        draft = _certificate_builder(_common_name(name), self._certificate.subject, self._key, key.public_key(), days)
         draft = draft.add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
         draft = draft.add_extension(x509.ExtendedKeyUsage(use.value), critical=False)
         if names:
-            listed = x509.SubjectAlternativeName([_alternative(text) for text in dict.fromkeys(names)])
+            listed = x509.SubjectAlternativeName([_alternative_name(text) for text in dict.fromkeys(names)])
             draft = draft.add_extension(listed, critical=False)
         signed = draft.sign(self._key, hashes.SHA256())
         return Pems(self.certificate, signed.public_bytes(_PEM), _key_pem(key))
 
 
-def _draft(
+def _certificate_builder(
     subject: x509.Name,
     issuer: x509.Name,
     signer: ec.EllipticCurvePrivateKey,
@@ -117,7 +117,7 @@ def _common_name(name: str) -> x509.Name:
     return x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)])
 
 
-def _alternative(text: str) -> x509.GeneralName:
+def _alternative_name(text: str) -> x509.GeneralName:
     try:
         return x509.IPAddress(ipaddress.ip_address(text))
     except ValueError:

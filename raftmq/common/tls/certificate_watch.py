@@ -27,7 +27,7 @@ class CertificateWatch:
         self.file_problems: dict[object, str] = {}
         """Why a listener cannot use its files as they are now, or "" if it can. Any thread may set a value."""
 
-    def saw(self, user: str, names: Iterable[str], not_before_s: float, not_after_s: float) -> None:
+    def note_certificate(self, user: str, names: Iterable[str], not_before_s: float, not_after_s: float) -> None:
         """Note the certificate of an authenticated client. `names` are its alternative names, which reveal a node."""
         if not user or not_after_s - not_before_s < SHORT_LIVED_S or any(name.endswith(f".{DOMAIN}") for name in names):
             return
@@ -35,12 +35,14 @@ class CertificateWatch:
         if len(self._expires_s) > USERS_MAX:
             del self._expires_s[next(iter(self._expires_s))]
 
-    def saw_pem(self, user: str, pem: bytes) -> None:
+    def note_pem(self, user: str, pem: bytes) -> None:
         from raftmq.common.tls.certificates import parse  # slow to import, and not needed in plain text
 
         with suppress(CertificateError):
             certificate = parse(pem, user)
-            self.saw(user, certificate.names, certificate.not_before.timestamp(), certificate.not_after.timestamp())
+            self.note_certificate(
+                user, certificate.names, certificate.not_before.timestamp(), certificate.not_after.timestamp()
+            )
 
     def clients(self) -> dict[str, int]:
         """Return the `REPORTED_MAX` users whose certificates expire first, with the time in Unix seconds.

@@ -50,7 +50,7 @@ def client_hello() -> bytes:
     raise AssertionError("the TLS handshake completed without a peer")
 
 
-def obstacle(host: str, port: int, pems: Pems | None, name: str = "") -> str:
+def find_tls_problem(host: str, port: int, pems: Pems | None, name: str = "") -> str:
     """Return the TLS problem that keeps a client from connecting to a node, or "" if TLS is not the problem.
 
     `pems` is None for a client without TLS. `name` is the name that the certificate must have, if not the host. This
@@ -59,7 +59,7 @@ def obstacle(host: str, port: int, pems: Pems | None, name: str = "") -> str:
     try:
         if pems is None:
             return _of_plain_text(host, port)
-        return _of_tls(host, port, pems, name or host)
+        return _handshake_problem(host, port, pems, name or host)
     except ssl.SSLCertVerificationError as error:
         return f"the node's certificate is refused: {error.verify_message}"
     except ssl.SSLError as error:
@@ -72,12 +72,12 @@ def obstacle(host: str, port: int, pems: Pems | None, name: str = "") -> str:
 
 def speaks_tls(host: str, port: int) -> bool:
     """Whether the gRPC server at an address accepts TLS. Raises OSError if it does not respond."""
-    if not (answer := _answer(host, port, client_hello())):
+    if not (answer := _first_response_bytes(host, port, client_hello())):
         raise ConnectionResetError
     return answer[:1] in TLS_ANSWERS
 
 
-def _answer(host: str, port: int, question: bytes) -> bytes:
+def _first_response_bytes(host: str, port: int, question: bytes) -> bytes:
     """Send `question`, and return the first bytes of the response, or b"" if the peer closed. Raises OSError."""
     with socket.create_connection((host, port), LOOK_TIMEOUT_S) as connection:
         connection.settimeout(LOOK_TIMEOUT_S)
@@ -89,15 +89,15 @@ def _answer(host: str, port: int, question: bytes) -> bytes:
 
 
 def _of_plain_text(host: str, port: int) -> str:
-    if _answer(host, port, client_hello())[:1] in TLS_ANSWERS:
+    if _first_response_bytes(host, port, client_hello())[:1] in TLS_ANSWERS:
         return "the node speaks TLS at this port: connect with certificates"
-    greeted = _answer(host, port, GREETING)
+    greeted = _first_response_bytes(host, port, GREETING)
     if greeted[3:4] == _SETTINGS:
         return ""
-    return WRONG_PORT if greeted or _answer(host, port, _OF_KAFKA) else ""
+    return WRONG_PORT if greeted or _first_response_bytes(host, port, _OF_KAFKA) else ""
 
 
-def _of_tls(host: str, port: int, pems: Pems, name: str) -> str:
+def _handshake_problem(host: str, port: int, pems: Pems, name: str) -> str:
     context = ssl.create_default_context(cadata=pems.roots.decode("ascii", "replace") or None)
     context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # as in gRPC, a trusted CA may be an intermediate one
     context.set_alpn_protocols(["h2"])
@@ -127,23 +127,23 @@ def _of_tls(host: str, port: int, pems: Pems, name: str) -> str:
 
 
 @frozen
-class Accepted:
+class AcceptedTransports:
     """The transports that a port accepts. Both are False if it did not respond."""
 
     tls: bool = False
     plain_text: bool = False
 
 
-async def accepted_at(address: str, timeout_s: float = ASK_TIMEOUT_S) -> Accepted:
+async def probe_tls(address: str, timeout_s: float = ASK_TIMEOUT_S) -> AcceptedTransports:
     """Probe for up to `timeout_s` whether the gRPC server at ``host:port`` accepts TLS, plain text or both."""
     try:
         async with asyncio.timeout(timeout_s):
             answer = await _first_byte(address, client_hello())
             if answer not in TLS_ANSWERS:
-                return Accepted(plain_text=bool(answer))
-            return Accepted(tls=True, plain_text=bool(await _first_byte(address, GREETING)))
+                return AcceptedTransports(plain_text=bool(answer))
+            return AcceptedTransports(tls=True, plain_text=bool(await _first_byte(address, GREETING)))
     except OSError:  # TimeoutError, too
-        return Accepted()
+        return AcceptedTransports()
 
 
 async def needs_plain_text(address: str) -> bool:

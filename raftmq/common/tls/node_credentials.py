@@ -49,7 +49,7 @@ def _check(pems: Pems, files: NodeFiles) -> tuple[Certificate, _BetweenNodes]:
 class _BetweenNodes:
     """The server and client TLS contexts for mutually authenticated connections between nodes.
 
-    Each end requires a certificate from an authority in ``roots``. ``caller_problem`` and ``answerer_problem`` check
+    Each end requires a certificate from an authority in ``roots``. ``caller_problem`` and ``server_problem`` check
     the names in it.
     """
 
@@ -89,7 +89,7 @@ class PlainText:
     accepts_both = False
     certificate_watch = CertificateWatch()  # it stays empty
 
-    async def toward(self, address: str) -> Security:
+    async def security_for(self, address: str) -> Security:
         return self
 
     def expires_s(self) -> int:
@@ -98,10 +98,10 @@ class PlainText:
     def authorities(self) -> bytes:
         return b""
 
-    def listening(self, *, client_certificates: bool) -> None:
+    def grpc_server_credentials(self, *, client_certificates: bool) -> None:
         return None
 
-    def answering(self) -> ssl.SSLContext | None:
+    def inbound_context(self) -> ssl.SSLContext | None:
         return None
 
     def caller_problem(self, names: Names, node: int | None = None) -> str:
@@ -110,10 +110,10 @@ class PlainText:
     def nodes_of(self, names: Names) -> frozenset[int]:
         return frozenset()
 
-    def dialling(self, node: int | None) -> dict[str, Any]:
+    def dial_arguments(self, node: int | None) -> dict[str, Any]:
         return {}
 
-    def answerer_problem(self, names: Names, node: int | None) -> str:
+    def server_problem(self, names: Names, node: int | None) -> str:
         return ""
 
     def dial(self, address: str, node: int | None, options: Options) -> aio.Channel:
@@ -167,7 +167,7 @@ class NodeTls(ServerTls):
         context.load_cert_chain(self._files.certificate, self._files.key)
         return await asyncio.open_connection(host, port, ssl=context, server_hostname=self.name)
 
-    def answering(self) -> ssl.SSLContext | None:
+    def inbound_context(self) -> ssl.SSLContext | None:
         """Return the TLS context for the next inbound connection to the peer listener."""
         return self._between_nodes.answering
 
@@ -178,7 +178,7 @@ class NodeTls(ServerTls):
         if (names is None and self.accepts_both) or self._is_node(names, node):
             return ""
         says = "this port is for nodes" if node is None else f"it claims to be node {node}"
-        return f"{says}, but its certificate is issued for {_listed(names)}"
+        return f"{says}, but its certificate is issued for {_format_names(names)}"
 
     def _is_node(self, names: Names, node: int | None) -> bool:
         if node is None:
@@ -194,25 +194,27 @@ class NodeTls(ServerTls):
 
     # -- dialling ----------------------------------------------------------------------------------------------------
 
-    async def toward(self, address: str) -> Security:
+    async def security_for(self, address: str) -> Security:
         """Return the TLS settings for connecting to ``host:port``. While the cluster migrates to TLS, this is plain
         text for a node that accepts nothing else.
         """
         return PLAIN_TEXT if self.accepts_both and await needs_plain_text(address) else self
 
-    def dialling(self, node: int | None) -> dict[str, Any]:
+    def dial_arguments(self, node: int | None) -> dict[str, Any]:
         """Return asyncio's TLS arguments for connecting to the peer port of `node`, or of any node if it is None."""
         name = self._name_of(node)  # for SNI proxies; ``ssl`` rejects labels longer than DNS allows
         is_for_dns = all(0 < len(part) <= _LABEL_MAX for part in name.split("."))
         return {"ssl": self._between_nodes.dialling, "server_hostname": name if is_for_dns else ""}
 
-    def answerer_problem(self, names: Names, node: int | None) -> str:
+    def server_problem(self, names: Names, node: int | None) -> str:
         """Return an error text if the certificate of a dialled server is not for `node` (for any node, if that is
         None), or else "".
         """
         if self._is_node(names, node):
             return ""
-        return f"expected {self._name_of(node)}, but the certificate at that address is issued for {_listed(names)}"
+        return (
+            f"expected {self._name_of(node)}, but the certificate at that address is issued for {_format_names(names)}"
+        )
 
     def _name_of(self, node: int | None) -> str:
         return any_node_name(self._cluster) if node is None else node_name(node, self._cluster)
@@ -225,7 +227,7 @@ class NodeTls(ServerTls):
         return aio.secure_channel(address, credentials, [*options, ("grpc.ssl_target_name_override", expected)])
 
 
-def _listed(names: Names) -> str:
+def _format_names(names: Names) -> str:
     return ", ".join(names or ()) or "no name"
 
 

@@ -96,7 +96,7 @@ class ServerTls:
 
     # -- listening ---------------------------------------------------------------------------------------------------
 
-    def listening(self, *, client_certificates: bool) -> grpc.ServerCredentials:
+    def grpc_server_credentials(self, *, client_certificates: bool) -> grpc.ServerCredentials:
         """Return the credentials of a gRPC listener. With `client_certificates`, clients must present a certificate
         from a trusted CA.
         """

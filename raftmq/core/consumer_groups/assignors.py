@@ -27,23 +27,23 @@ def assign(
 ) -> Assignment:
     """Compute the assignment for `members`. `before` is the previous one, and may include members that have left."""
     if assignor is Assignor.RANGE:
-        return _ranges(members, topics)
+        return _assign_ranges(members, topics)
     assignment = _Assignment(members, topics)
     if assignor is Assignor.UNIFORM:
         assignment.fill()
-        assignment.level()
+        assignment.balance_load()
         return assignment.assigned
     if assignor is Assignor.RACK_AWARE:
-        assignment.keep({key: member for key, member in before.items() if assignment.is_near(key, member)})
+        assignment.keep_previous({key: member for key, member in before.items() if assignment.is_near(key, member)})
         assignment.fill_near()
-    assignment.keep(before)
+    assignment.keep_previous(before)
     assignment.fill_near()
     assignment.fill()
-    assignment.level()
+    assignment.balance_load()
     return assignment.assigned
 
 
-def _ranges(members: Sequence[Member], topics: Iterable[TopicMetadata]) -> Assignment:
+def _assign_ranges(members: Sequence[Member], topics: Iterable[TopicMetadata]) -> Assignment:
     """Divide each topic into consecutive ranges of partitions, as Kafka's range assignor does.
 
     Static members come first, in the order of their instance ids, so that a restart does not change their ranges.
@@ -55,7 +55,7 @@ def _ranges(members: Sequence[Member], topics: Iterable[TopicMetadata]) -> Assig
             readers[name].append(member.member_id)
     assigned: Assignment = {}
     for topic in sorted(topics, key=lambda topic: topic.topic_id):
-        keys = iter(topic.every())
+        keys = iter(topic.all_partitions())
         for position, member_id in enumerate(readers[topic.name]):
             share, extra = divmod(topic.partitions, len(readers[topic.name]))
             assigned.update(dict.fromkeys(islice(keys, share + (position < extra)), member_id))
@@ -72,19 +72,19 @@ class _Assignment:
         self._readers: dict[TopicPartition, tuple[str, ...]] = {}
         for topic in sorted(topics, key=lambda topic: topic.topic_id):
             readers = tuple(name for name, member in self._members.items() if topic.name in member.topics)
-            for key in topic.every() if readers else []:
+            for key in topic.all_partitions() if readers else []:
                 self._readers[key] = readers
                 self._racks[key] = topic.racks[key.partition] if key.partition < len(topic.racks) else frozenset()
         self._load = dict.fromkeys(self._members, 0)
         self._places: dict[_Place, list[str]] = {}
-        self._most = _quotas(self._readers.values())
+        self._most = _fair_shares(self._readers.values())
 
     def is_near(self, key: TopicPartition, member_id: str) -> bool:
         """Return whether the member is in a rack that holds a replica of the partition."""
         member = self._members.get(member_id)
         return member is not None and bool(member.rack) and member.rack in self._racks.get(key, frozenset())
 
-    def keep(self, before: Mapping[TopicPartition, str]) -> None:
+    def keep_previous(self, before: Mapping[TopicPartition, str]) -> None:
         """Let each member keep its previous partitions, if it still subscribes to them, up to its fair share.
 
         Each member first keeps at most the base number of partitions. Members that had more then keep one extra, as
@@ -99,7 +99,7 @@ class _Assignment:
                 continue
             least, greater = self._most[readers]
             if self._load[member_id] < least:
-                self._give(key, member_id)
+                self._assign_to(key, member_id)
             elif self._load[member_id] == least and greater:
                 extra.append((key, member_id))
         for key, member_id in extra:
@@ -108,7 +108,7 @@ class _Assignment:
             if readers not in above:
                 above[readers] = sum(self._load[reader] > least for reader in readers)
             if self._load[member_id] == least and above[readers] < greater:
-                self._give(key, member_id)
+                self._assign_to(key, member_id)
                 above[readers] += 1
 
     def fill_near(self) -> None:
@@ -125,9 +125,9 @@ class _Assignment:
                 held[self._readers[key], self._members[owner].rack][self._racks[key]].append(key)
         exhausted: set[_Place] = set()
         for key in [key for key, racks in self._racks.items() if racks and key not in self.assigned]:
-            self._give_near(key, held, exhausted)
+            self._assign_rack_local(key, held, exhausted)
 
-    def _give_near(self, key: TopicPartition, held: _Near, exhausted: set[_Place]) -> None:
+    def _assign_rack_local(self, key: TopicPartition, held: _Near, exhausted: set[_Place]) -> None:
         """Assign one partition to a rack-local member, moving other partitions along an augmenting path to make room.
 
         `exhausted` holds the places from which no path leads to spare capacity. That is final, because no later path
@@ -187,10 +187,10 @@ class _Assignment:
                 _, stale = heappop(heap)
                 heappush(heap, (self._load[stale], stale))
             _, member_id = heappop(heap)
-            self._give(key, member_id)
+            self._assign_to(key, member_id)
             heappush(heap, (self._load[member_id], member_id))
 
-    def level(self) -> None:
+    def balance_load(self) -> None:
         """Even out the load by moving partitions from members that have at least two more than another subscriber.
 
         This terminates because each move lowers the sum of the squared loads. If all members have the same
@@ -207,20 +207,21 @@ class _Assignment:
                 least = least_of[readers]
                 if self._load[owner] >= self._load[least] + 2:
                     self._load[owner] -= 1
-                    self._give(key, least)
+                    self._assign_to(key, least)
                     has_moved = True
                     least_of.clear()
 
-    def _give(self, key: TopicPartition, member_id: str) -> None:
+    def _assign_to(self, key: TopicPartition, member_id: str) -> None:
         self.assigned[key] = member_id
         self._load[member_id] += 1
 
 
-def _quotas(readers_of: Iterable[tuple[str, ...]]) -> dict[tuple[str, ...], tuple[int, int]]:
+def _fair_shares(readers_of: Iterable[tuple[str, ...]]) -> dict[tuple[str, ...], tuple[int, int]]:
     """Compute each member's fair share of partitions. For each distinct set of subscribers to a partition, return
     the number of partitions per member, and how many members get one more.
 
-    This assumes that each set shares its partitions alone. If sets overlap, it is an estimate that ``level`` corrects.
+    This assumes that each set shares its partitions alone. If sets overlap, it is an estimate that ``balance_load``
+    corrects.
     """
     counts = Counter(readers_of)
     total = sum(counts.values())

@@ -99,7 +99,7 @@ class ConsumerGroup:
         """A number that changes whenever a member joins, leaves or changes its subscriptions."""
         return self.epoch if self.classic is None else self.classic.generation
 
-    def reads(self, topic_id: int, name: str) -> bool:
+    def uses_topic(self, topic_id: int, name: str) -> bool:
         """Whether a member subscribes to the topic, or has yet to give up a partition of it."""
         if self.classic is not None:
             return subscribes(self.classic, name)
@@ -108,19 +108,19 @@ class ConsumerGroup:
 
     # -- assignments ------------------------------------------------------------------------------------------------
 
-    def assigned(self, member_id: str) -> tuple[TopicPartition, ...]:
+    def assigned_partitions(self, member_id: str) -> tuple[TopicPartition, ...]:
         """Return the partitions that the member may read."""
-        return self._view(member_id)[0]
+        return self._member_view(member_id)[0]
 
-    def revoking(self, member_id: str) -> tuple[TopicPartition, ...]:
+    def partitions_to_revoke(self, member_id: str) -> tuple[TopicPartition, ...]:
         """Return the partitions that the member must give up and has not confirmed yet."""
-        return self._view(member_id)[1]
+        return self._member_view(member_id)[1]
 
     def is_settled(self, member_id: str) -> bool:
         """Return whether the member has finished rebalancing: it has its full target assignment and nothing
         to give up.
         """
-        assigned, revoking = self._view(member_id)
+        assigned, revoking = self._member_view(member_id)
         return len(assigned) == self._shares[member_id] and not revoking
 
     def member(self, member_id: str, instance_id: str = "") -> Member:
@@ -138,7 +138,7 @@ class ConsumerGroup:
             field="member_id",
         )
 
-    def _view(self, member_id: str) -> tuple[tuple[TopicPartition, ...], tuple[TopicPartition, ...]]:
+    def _member_view(self, member_id: str) -> tuple[tuple[TopicPartition, ...], tuple[TopicPartition, ...]]:
         if not self._views:
             partitions_by_member: dict[str, tuple[list[TopicPartition], list[TopicPartition]]] = {}
             for key, owner in sorted(self.owners.items()):
@@ -165,7 +165,7 @@ class ConsumerGroup:
                 field="group",
             )
         existing_member = self.members.get(member.member_id)
-        holder = existing_member or self._holder_of(member.instance_id)
+        holder = existing_member or self._static_member(member.instance_id)
         if holder is None and len(self.members) >= MEMBERS_MAX:
             raise PreconditionFailed(
                 f"consumer group {self.name} has reached the limit of {MEMBERS_MAX} members", field="group"
@@ -178,26 +178,26 @@ class ConsumerGroup:
         if existing_member == member and chosen is self.assignor and self.facts == before:
             return
         self.resting_since = 0
-        if member.vote and self.assignor is not Assignor.STICKY and not self._votes():
+        if member.vote and self.assignor is not Assignor.STICKY and not self._count_assignor_votes():
             # The present members may have chosen it before there were votes.
             self.members = {name: replace(other, vote=self.assignor) for name, other in self.members.items()}
         if holder is not None and existing_member is None:
             self._replace_member(holder.member_id, member.member_id)
         self.members[member.member_id] = member
         self.assignor = chosen
-        self._elect(holder)
+        self._elect_assignor(holder)
         self._assign()
 
-    def _votes(self) -> Counter[int]:
+    def _count_assignor_votes(self) -> Counter[int]:
         """Count the members that ask for each assignor, beginning with the newest member."""
         voters = sorted((other.joined_epoch, name, other.vote) for name, other in self.members.items() if other.vote)
         return Counter(vote for _, _, vote in reversed(voters))
 
-    def _elect(self, gone: Member | None) -> None:
+    def _elect_assignor(self, gone: Member | None) -> None:
         """Use the assignor that most members ask for, and let the newest member break a tie. If the member that is
         `gone` or replaced had the last vote, return to the default.
         """
-        if votes := self._votes():
+        if votes := self._count_assignor_votes():
             self.assignor = Assignor(votes.most_common(1)[0][0])
         elif gone is not None and gone.vote:
             self.assignor = Assignor.STICKY
@@ -216,7 +216,7 @@ class ConsumerGroup:
         """Remove a member that has left or expired. Raises UnknownMember."""
         member = self.member(member_id)
         del self.members[member_id]
-        self._elect(member)
+        self._elect_assignor(member)
         self._assign()
 
     def confirm(self, member_id: str, epoch: int, partitions: Iterable[TopicPartition]) -> None:
@@ -227,14 +227,14 @@ class ConsumerGroup:
         have got them back in between.
         """
         self.member(member_id)
-        revoking = set(self.revoking(member_id))
+        revoking = set(self.partitions_to_revoke(member_id))
         for key in partitions:
             if key in revoking and self.owners[key].revoked <= epoch:
                 revoking.discard(key)
                 del self.owners[key]
         self._settle()
 
-    def topics_changed(self, facts: Iterable[TopicMetadata], deleted: Iterable[int]) -> list[TopicPartition]:
+    def on_topics_changed(self, facts: Iterable[TopicMetadata], deleted: Iterable[int]) -> list[TopicPartition]:
         """Update the metadata of the subscribed topics, and drop the committed offsets of the `deleted` topics. Return
         the partitions whose offsets were dropped.
         """
@@ -263,14 +263,14 @@ class ConsumerGroup:
             key
             for name, topic in self.facts.items()
             if (previous := before.get(name)) is not None and previous.topic_id == topic.topic_id
-            for key in topic.every()[previous.partitions :]
+            for key in topic.all_partitions()[previous.partitions :]
             if key not in self.offsets
         ]
         for key in added:
             self.offsets[key] = OffsetAndMetadata(Position(0), log_tick, wall_ms)
         return added
 
-    def _holder_of(self, instance_id: str) -> Member | None:
+    def _static_member(self, instance_id: str) -> Member | None:
         """Return the member with this static membership id (Kafka's ``group.instance.id``).
 
         A member that rejoins may take the instance id of another. The lowest member id wins then, because the order of
@@ -342,10 +342,12 @@ class ConsumerGroup:
         rewind = change.rewind or (self.classic is not None and not change.forbids_rewind)
         results: list[RaftmqError | None] = []
         for key, position in change.offsets:
-            error = self._rejection(member_id, epoch, key)
+            error = self._commit_error(member_id, epoch, key)
             if error is None:
                 committed = self.offsets.get(key)
-                current = self.pending.of(producer_id).get(key) or (None if committed is None else committed.position)
+                current = self.pending.for_producer(producer_id).get(key) or (
+                    None if committed is None else committed.position
+                )
                 error = self._overwrite_error(key, current, position, rewind=rewind)
             if error is None and producer_id:
                 self.pending.put(producer_id, key, position)
@@ -357,7 +359,7 @@ class ConsumerGroup:
     def _count(self, key: TopicPartition, position: Position, log_tick: int, wall_ms: int) -> None:
         self.offsets[key] = OffsetAndMetadata(position, log_tick, wall_ms)
         if self.pending:
-            self.pending.passed(key, position.offset)
+            self.pending.note_committed(key, position.offset)
 
     def end_transaction(
         self, producer_id: ProducerId, log_tick: int, wall_ms: int, *, commit: bool
@@ -388,7 +390,7 @@ class ConsumerGroup:
         """
         self.expect_committer(member_id)
         for key in keys:
-            if (error := self._rejection(member_id, epoch, key)) is not None:
+            if (error := self._commit_error(member_id, epoch, key)) is not None:
                 raise error
 
     def expect_room_beside(self, wanted: Sequence[tuple[TopicPartition, Position]]) -> None:
@@ -408,7 +410,7 @@ class ConsumerGroup:
                 field="offsets",
             )
 
-    def _rejection(self, member_id: str, epoch: int, key: TopicPartition) -> RaftmqError | None:
+    def _commit_error(self, member_id: str, epoch: int, key: TopicPartition) -> RaftmqError | None:
         """Return the error that bars the member from committing to this partition, if any."""
         if self.classic is not None:
             if epoch != self.classic.generation:
@@ -465,7 +467,7 @@ class ConsumerGroup:
             self.offsets.pop(key, None)
         self.pending.forget(partitions)
 
-    def rest(self, log_tick: int) -> None:
+    def start_expiry_timer(self, log_tick: int) -> None:
         """Start the expiry timer of an empty consumer group, unless it is running. Raises GroupNotEmpty."""
         self.expect_empty()
         self.resting_since = self.resting_since or max(1, log_tick)

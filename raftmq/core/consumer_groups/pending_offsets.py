@@ -54,7 +54,7 @@ class PendingOffsets:
         """Iterate over the partitions with a pending offset, each once and in no particular order."""
         return iter(self._producers)
 
-    def of(self, producer_id: ProducerId) -> Mapping[TopicPartition, Position]:
+    def for_producer(self, producer_id: ProducerId) -> Mapping[TopicPartition, Position]:
         """Return the offsets that this producer's open transaction has committed, if any."""
         return self._offsets.get(producer_id, _NOTHING)
 
@@ -72,7 +72,7 @@ class PendingOffsets:
         self._producers.setdefault(key, set()).add(producer_id)
         self.changed.add(producer_id)
 
-    def passed(self, key: TopicPartition, offset: int) -> None:
+    def note_committed(self, key: TopicPartition, offset: int) -> None:
         """Record that `offset` is now the committed offset, and discard the pending offsets at or below it."""
         for producer_id in sorted(self._producers.get(key, ())):
             if self._offsets[producer_id][key].offset <= offset:
@@ -86,7 +86,7 @@ class PendingOffsets:
 
     def take(self, producer_id: ProducerId) -> list[tuple[TopicPartition, Position]]:
         """Remove and return the offsets of a producer whose transaction has ended."""
-        taken = sorted(self.of(producer_id).items())
+        taken = sorted(self.for_producer(producer_id).items())
         for key, _ in taken:
             self._remove(producer_id, key)
         return taken
@@ -127,7 +127,7 @@ class ProducerEpoch:
                 "the producer's previous transaction has not ended in this consumer group yet", retry_after_ms=RETRY_MS
             )
 
-    def knows_end(self, epoch: int, *, is_new_epoch: bool, number: int, is_open: bool) -> bool:
+    def has_applied_marker(self, epoch: int, *, is_new_epoch: bool, number: int, is_open: bool) -> bool:
         """Return whether this consumer group has already applied the transaction marker that moves the producer to
         `epoch`.
 

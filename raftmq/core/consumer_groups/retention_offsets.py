@@ -32,7 +32,7 @@ class Consumers:
     """
 
     @property
-    def behind(self) -> Offset | None:
+    def slowest_offset(self) -> Offset | None:
         """The offset of the consumer group that is furthest behind, or None if there is no group."""
         return self.lowest if self.slowest is None else self.slowest
 
@@ -51,18 +51,18 @@ def consumers_of(
     """
     consumers: dict[TopicPartition, Consumers] = {}
     for group in sorted(groups, key=lambda group: group.name):
-        left = {at for at in topic_ids if at in names and group.size and not group.reads(at, names[at])}
+        left = {at for at in topic_ids if at in names and group.size and not group.uses_topic(at, names[at])}
         for key, offset in _lowest_offsets(group):
             if key.topic_id in topic_ids:
                 group_consumers = (
                     Consumers(offset, slowest=LEFT) if key.topic_id in left else Consumers(offset, False, group.name)
                 )
-                consumers[key] = joined(consumers.get(key, NOBODY), group_consumers)
+                consumers[key] = merge_progress(consumers.get(key, NOBODY), group_consumers)
         for topic in group.facts.values():
             if topic.topic_id in topic_ids:
-                for key in topic.every():
+                for key in topic.all_partitions():
                     if key not in group.offsets and key not in group.pending:
-                        consumers[key] = joined(consumers.get(key, NOBODY), Consumers(is_awaited=True))
+                        consumers[key] = merge_progress(consumers.get(key, NOBODY), Consumers(is_awaited=True))
     return consumers
 
 
@@ -75,10 +75,10 @@ def _lowest_offsets(group: ConsumerGroup) -> Iterator[tuple[TopicPartition, Offs
     yield from ((key, Offset(pending.lowest(key))) for key in pending if key not in group.offsets)
 
 
-def joined(first: Consumers, other: Consumers) -> Consumers:
+def merge_progress(first: Consumers, other: Consumers) -> Consumers:
     """Merge two summaries of consumer group progress in one partition, from two groups or two coordinators."""
     lowest = min((consumers.lowest for consumers in (first, other) if consumers.lowest is not None), default=None)
-    behind = [consumers for consumers in (first, other) if consumers.behind is not None]
-    last = min(behind, key=lambda consumers: consumers.behind or 0, default=NOBODY)
-    slowest = None if last.behind == lowest else last.behind
+    behind = [consumers for consumers in (first, other) if consumers.slowest_offset is not None]
+    last = min(behind, key=lambda consumers: consumers.slowest_offset or 0, default=NOBODY)
+    slowest = None if last.slowest_offset == lowest else last.slowest_offset
     return Consumers(lowest, first.is_awaited or other.is_awaited, last.lowest_group, slowest)

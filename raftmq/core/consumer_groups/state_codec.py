@@ -74,7 +74,7 @@ def decode_group(key: bytes, value: bytes) -> ConsumerGroup:
 
 
 def offset_key(name: str, partition: TopicPartition) -> bytes:
-    return _of_group(name) + _PARTITION.pack(*partition)
+    return _group_key_prefix(name) + _PARTITION.pack(*partition)
 
 
 def decode_offset_key(key: bytes) -> tuple[str, TopicPartition]:
@@ -84,7 +84,7 @@ def decode_offset_key(key: bytes) -> tuple[str, TopicPartition]:
 
 
 def producer_key(name: str, producer_id: ProducerId) -> bytes:
-    return _of_group(name) + _PRODUCER.pack(producer_id)
+    return _group_key_prefix(name) + _PRODUCER.pack(producer_id)
 
 
 def decode_producer_key(key: bytes) -> tuple[str, ProducerId]:
@@ -95,7 +95,7 @@ def decode_producer_key(key: bytes) -> tuple[str, ProducerId]:
     return name, ProducerId(producer_id)
 
 
-def _of_group(name: str) -> bytes:
+def _group_key_prefix(name: str) -> bytes:
     group = name.encode()
     return _LENGTH.pack(len(group)) + group
 

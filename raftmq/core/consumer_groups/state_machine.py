@@ -16,7 +16,7 @@ from raftmq.core.consumer_groups.pending_offsets import EXPIRY_MS, ProducerEpoch
 from raftmq.core.consumer_groups.types import TopicMetadata, TopicPartition
 from raftmq.core.raft.types import EntryKind
 from raftmq.core.records.log_entry import LogEntry
-from raftmq.core.records.state_machine import PoisonEntry, StateKind, StateMachine, parse_strictly, poison
+from raftmq.core.records.state_machine import PoisonEntry, StateKind, StateMachine, parse_strictly, poison_entry_error
 from raftmq.errors import PreconditionFailed, RaftmqError, UnknownGroup, UnknownMember
 from raftmq.internal.v1 import storage_pb2
 
@@ -124,7 +124,9 @@ class GroupsMachine(StateMachine):
         group = self.groups.get(producer_key[0])
         if producer is None:
             return None
-        return state_codec.encode_producer(producer, {} if group is None else group.pending.of(producer_key[1]))
+        return state_codec.encode_producer(
+            producer, {} if group is None else group.pending.for_producer(producer_key[1])
+        )
 
     def all_rows(self) -> list[tuple[StateKind, bytes, bytes]]:
         """Return the whole state as key-value pairs for storage, sorted by (kind, key). ``restore`` rebuilds exactly
@@ -161,13 +163,13 @@ class GroupsMachine(StateMachine):
         """
         self._check_next(entry)
         if entry.kind is EntryKind.DATA or entry.base_offset:
-            raise poison(entry, "holds records, which are not allowed in a group coordinator's log")
+            raise poison_entry_error(entry, "holds records, which are not allowed in a group coordinator's log")
         command = None
         if entry.kind is EntryKind.COMMAND:
             try:
                 command = commands.decode(entry.inline, entry.version)
             except PoisonEntry as error:
-                raise poison(entry, f"holds {error}") from None
+                raise poison_entry_error(entry, f"holds {error}") from None
         # Nothing below can fail.
         self._forget_producers(entry.log_tick)
         results: list[Result] = []
@@ -223,9 +225,11 @@ class GroupsMachine(StateMachine):
 
     def _is_open(self, name: str, producer_id: ProducerId) -> bool:
         group = self.groups.get(name)
-        return group is not None and bool(group.pending.of(producer_id))
+        return group is not None and bool(group.pending.for_producer(producer_id))
 
-    def _use(self, name: str, producer_id: ProducerId, epoch: int, entry: LogEntry, number: int = 0) -> None:
+    def _note_producer_activity(
+        self, name: str, producer_id: ProducerId, epoch: int, entry: LogEntry, number: int = 0
+    ) -> None:
         """Update a transactional producer's epoch and time of last activity in the consumer group `name`. If the entry
         commits or aborts a transaction, `number` is the sequence number of that transaction marker.
         """
@@ -243,11 +247,11 @@ class GroupsMachine(StateMachine):
         group = self.groups.get(name)
         producer = self.producers.get((name, producer_id))
         is_open = self._is_open(name, producer_id)
-        if producer and producer.knows_end(
+        if producer and producer.has_applied_marker(
             end.producer_epoch, is_new_epoch=end.is_new_epoch, number=end.number, is_open=is_open
         ):
             return
-        self._use(name, producer_id, end.producer_epoch, entry, end.number)
+        self._note_producer_activity(name, producer_id, end.producer_epoch, entry, end.number)
         if group is not None:
             counting = group.end_transaction(producer_id, entry.log_tick, entry.wall_ms, commit=end.commit)
             self._dirty_offsets.update((name, key) for key in counting)
@@ -325,7 +329,7 @@ class GroupsMachine(StateMachine):
                 return self._commit(group, change, entry)
             case commands.TopicsChanged(facts, deleted):
                 before = dict(group.facts)
-                lost = group.topics_changed(facts, deleted)
+                lost = group.on_topics_changed(facts, deleted)
                 self._dirty_offsets.update((group.name, key) for key in lost)
                 self._begin_added(group, before, entry)
             case commands.SetOffsets(offsets):
@@ -337,7 +341,7 @@ class GroupsMachine(StateMachine):
             case commands.SetClassic(members):
                 group.set_classic(members)
             case commands.MarkEmpty():
-                group.rest(entry.log_tick)
+                group.start_expiry_timer(entry.log_tick)
             case commands.DeleteGroup() | commands.ExpireGroup():
                 group.expect_empty()
                 group.expect_decided()
@@ -353,7 +357,7 @@ class GroupsMachine(StateMachine):
         if not change.producer_id:
             self._dirty_offsets.update((group.name, key) for key in committed)
         elif committed:
-            self._use(group.name, change.producer_id, change.producer_epoch, entry)
+            self._note_producer_activity(group.name, change.producer_id, change.producer_epoch, entry)
         return results
 
     def _begin_added(self, group: ConsumerGroup, before: Mapping[str, TopicMetadata], entry: LogEntry) -> None:

@@ -40,7 +40,7 @@ class TopicMetadata:
     racks: tuple[frozenset[str], ...] = ()
     """The racks of each partition's replicas. Empty if they are unknown."""
 
-    def every(self) -> list[TopicPartition]:
+    def all_partitions(self) -> list[TopicPartition]:
         return [TopicPartition(self.topic_id, number) for number in range(self.partitions)]
 
 

@@ -42,13 +42,13 @@ class Matcher:
         for binding in exchange.bindings:
             self._add(binding)
 
-    def following(self, exchange: ExchangeRecord) -> Matcher:
+    def for_new_version(self, exchange: ExchangeRecord) -> Matcher:
         """Return a binding matcher for a newer version of `exchange`. If the added and removed bindings are known, this
         matcher is updated in place and returned instead of being rebuilt.
         """
         before = self.exchange.bindings
         bindings = exchange.bindings
-        touched = bindings.touched_since(before) if isinstance(bindings, Bindings) else None
+        touched = bindings.changed_since(before) if isinstance(bindings, Bindings) else None
         if touched is None or exchange.kind is not self.exchange.kind:
             return Matcher(exchange)
         self.exchange = exchange
@@ -59,7 +59,7 @@ class Matcher:
                 self._add(binding)
         return self
 
-    def fitting(self, routing_key: str, headers: Headers) -> Collection[Binding]:
+    def matching_bindings(self, routing_key: str, headers: Headers) -> Collection[Binding]:
         """Return the matching bindings, in the order in which they were added."""
         match self.exchange.kind:
             case ExchangeKind.DIRECT:
@@ -69,7 +69,7 @@ class Matcher:
             case ExchangeKind.TOPIC:
                 return [binding for _, binding in sorted(_matching_bindings(self._root, words_of(routing_key)))]
             case ExchangeKind.HEADERS:
-                return self._by_header.fitting(headers)
+                return self._by_header.matching_bindings(headers)
             case ExchangeKind.CONSISTENT_HASH:
                 return consistent_hash.choose(self.exchange, self.exchange.bindings, routing_key, headers)
 
@@ -175,7 +175,7 @@ class _HeaderIndex:
                 if not listed:
                     del self._listed[key]
 
-    def fitting(self, headers: Headers) -> list[Binding]:
+    def matching_bindings(self, headers: Headers) -> list[Binding]:
         candidates = dict(self._listed.get(None, {}))
         for name, values in headers.items():
             for value in (b"", *values):

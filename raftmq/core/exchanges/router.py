@@ -42,7 +42,7 @@ class Route:
     an envelope, and ignoring these or the binding would be a silent error. The route then has no `topics`.
     """
 
-    def unless_refused(self) -> Route:
+    def raise_if_refused(self) -> Route:
         """Return this routing result, or raise PreconditionFailed with the reason in `rejection` if the record was
         rejected.
         """
@@ -100,7 +100,7 @@ class Router:
         """Find the bindings of the exchange `name` that match a record, or its alternate exchange if none does."""
         matcher, exchange = self._matchers.get(name), self.exchanges[name]
         if matcher is None or matcher.exchange is not exchange:
-            matcher = self._matchers[name] = Matcher(exchange) if matcher is None else matcher.following(exchange)
-        fitting = tuple(binding for key in keys for binding in matcher.fitting(key, headers))
+            matcher = self._matchers[name] = Matcher(exchange) if matcher is None else matcher.for_new_version(exchange)
+        fitting = tuple(binding for key in keys for binding in matcher.matching_bindings(key, headers))
         alternate = "" if fitting else exchange.effective_alternate
         return Step(name, fitting, alternate if alternate and alternate in self.exchanges else "")

@@ -21,7 +21,7 @@ from raftmq.common.auth.acl_rules import (
     Rules,
     is_group_name,
     is_own,
-    names,
+    operation_names,
 )
 from raftmq.common.auth.principals import foreign_name_problem, user_name_problem
 from raftmq.common.frozen_dataclass import frozen
@@ -56,11 +56,11 @@ def add_rules(image: MetadataImage, added: Iterable[Rule], *, has_token_users: b
     added = list(added)
     changes = _changes(image.rules, added, operator.or_)
     for position, rule in enumerate(added):
-        existing_rule = _known(image.rules, rule)
+        existing_rule = _require_rule(image.rules, rule)
         if rule.allow & ~existing_rule.allow or rule.deny & ~existing_rule.deny:
             check_can_match(rule, f"rules[{position}]", has_token_users=has_token_users)
     count = sum(len(its_rules.by_name) for its_rules in image.rules.values())
-    new = sum(_known(image.rules, rule) == Rule(*rule.key) for event in changes for rule in event.rules)
+    new = sum(_require_rule(image.rules, rule) == Rule(*rule.key) for event in changes for rule in event.rules)
     if new and count + new > RULES_MAX:
         raise PreconditionFailed(
             f"the cluster has {count} ACL rules, and the limit is {RULES_MAX}: use prefixes, or delete some"
@@ -80,11 +80,11 @@ def _changes(rules: Rules, given: Iterable[Rule], combine: Callable[[int, int], 
     wanted: dict[tuple[str, Resource, str], Rule] = {}
     for position, rule in enumerate(given):
         check_rule(rule, f"rules[{position}]")
-        existing_rule = wanted.get(rule.key) or _known(rules, rule)
+        existing_rule = wanted.get(rule.key) or _require_rule(rules, rule)
         wanted[rule.key] = replace(
             rule, allow=combine(existing_rule.allow, rule.allow), deny=combine(existing_rule.deny, rule.deny)
         )
-    changed = tuple(rule for rule in wanted.values() if rule != _known(rules, rule))
+    changed = tuple(rule for rule in wanted.values() if rule != _require_rule(rules, rule))
     return [RulesSet(changed)] if changed else []
 
 
@@ -122,13 +122,13 @@ def check_can_match(rule: Rule, field: str, *, has_token_users: bool = False) ->
     checked = CHECKED_OPERATIONS[rule.resource]
     if not rule.allow and not rule.deny & checked:  # any permission has the effect of allowing `describe`
         raise InvalidArgument(
-            f"denying {', '.join(names(rule.deny))} would have no effect, because the operations on this "
-            f"{rule.resource.name.lower()} are {', '.join(names(checked))}",
+            f"denying {', '.join(operation_names(rule.deny))} would have no effect, because the operations on this "
+            f"{rule.resource.name.lower()} are {', '.join(operation_names(checked))}",
             field=f"{field}.deny",
         )
 
 
-def _known(rules: Rules, rule: Rule) -> Rule:
+def _require_rule(rules: Rules, rule: Rule) -> Rule:
     its_rules = rules.get(rule.user)
     existing_rule = None if its_rules is None else its_rules.by_name.get((rule.resource, rule.name))
     return existing_rule or Rule(*rule.key)

@@ -82,7 +82,7 @@ class BalancePlan:
     """How many partitions stay as they are because replicas are not in sync, or are being moved already."""
 
 
-def movable(partition: PartitionRecord, in_sync: Collection[NodeId]) -> tuple[ReplicaId, ...]:
+def movable_replicas(partition: PartitionRecord, in_sync: Collection[NodeId]) -> tuple[ReplicaId, ...]:
     """Return the replicas of a partition that a rebalance may move now. Replacing one of them does not reduce the
     number of in-sync replicas, even if the new replica fails.
     """
@@ -102,9 +102,9 @@ def plan_balance(
     they are.
     """
     draft = _Draft(image, measured, in_sync)
-    while draft.part_racks() | draft.even_disks() | draft.even_nodes():
+    while draft.spread_over_racks() | draft.balance_disks() | draft.even_nodes():
         pass
-    return BalancePlan(tuple(draft.moves()), _preferences(draft, measured), len(draft.led))
+    return BalancePlan(tuple(draft.moves()), _choose_preferred_leaders(draft, measured), len(draft.led))
 
 
 class _Draft:
@@ -124,7 +124,7 @@ class _Draft:
         self.after: dict[GroupId, list[NodeId]] = {}
         self.led: list[tuple[GroupId, NodeId]] = []
         """The preferred leaders of all other partitions."""
-        self._held: dict[NodeId, list[tuple[int, GroupId]]] = {number: [] for number in nodes}
+        self._movable_replicas: dict[NodeId, list[tuple[int, GroupId]]] = {number: [] for number in nodes}
         """The replicas on each node that may be moved, with their sizes, ascending."""
         self._count = Counter(dict.fromkeys(nodes, 0))
         self._bytes = Counter(dict.fromkeys(nodes, 0))
@@ -134,26 +134,26 @@ class _Draft:
         self._divisible = [topic.topic_id for topic in image.topics.values() if len(topic.partitions) > 1]
         for topic, partition in sorted(image.partitions(), key=lambda pair: pair[1].group):
             self._topic_of[partition.group] = topic.topic_id
-            self._take(partition, in_sync.get(partition.group, ()))
+            self._add_partition(partition, in_sync.get(partition.group, ()))
         self._measure_disks(measured.free)
 
-    def _take(self, partition: PartitionRecord, in_sync: Collection[NodeId]) -> None:
+    def _add_partition(self, partition: PartitionRecord, in_sync: Collection[NodeId]) -> None:
         group = partition.group
         replicas = partition.replicas_after
         size = self._size.get(group, 0)
         for replica in replicas:
-            if replica.node in self._held:
+            if replica.node in self._movable_replicas:
                 self._count[replica.node] += 1
                 self._bytes[replica.node] += size
                 self._shares[replica.node][self._topic_of[group]] += 1
-        leaving = movable(partition, in_sync)
+        leaving = movable_replicas(partition, in_sync)
         if not leaving or any(self.disks.get(replica.node) != replica for replica in replicas):
             self.led.append((group, replicas[0].node))
             return
         self.before[group] = partition
         self.after[group] = [replica.node for replica in replicas]
         for replica in leaving:
-            insort(self._held[replica.node], (size, group))
+            insort(self._movable_replicas[replica.node], (size, group))
 
     def _measure_disks(self, free: Mapping[NodeId, int]) -> None:
         """Compute each node's capacity. The processes of a host share one disk, so each gets an equal part of it."""
@@ -165,25 +165,27 @@ class _Draft:
             node: (used[host] + free[node]) // processes[host] for node, host in self._hosts.items() if free.get(node)
         }
         usual = sum(capacities.values()) // len(capacities) if capacities else CAPACITY_UNKNOWN
-        self._capacity = {node: max(1, capacities.get(node, usual)) for node in self._held}
+        self._capacity = {node: max(1, capacities.get(node, usual)) for node in self._movable_replicas}
         self._average = sum(self._bytes.values()) / max(1, sum(self._capacity.values()))
         self._band = max(BAND * self._average, BAND_LEAST)
         self._is_uneven = False
 
     # -- the three measures --------------------------------------------------------------------------------------------
 
-    def part_racks(self) -> bool:
+    def spread_over_racks(self) -> bool:
         """Move replicas out of any rack that holds at least two more replicas of a partition than another rack does."""
         has_moved = False
         for group, nodes in self.after.items():
-            while self._part_racks_of(group, nodes):
+            while self._spread_partition_over_racks(group, nodes):
                 has_moved = True
         return has_moved
 
-    def _part_racks_of(self, group: GroupId, nodes: Sequence[NodeId]) -> bool:
+    def _spread_partition_over_racks(self, group: GroupId, nodes: Sequence[NodeId]) -> bool:
         size = self._size.get(group, 0)
         in_racks = Counter(self._racks[node] for node in nodes)
-        sources = [node for node in nodes if in_racks[self._racks[node]] > 1 and (size, group) in self._held[node]]
+        sources = [
+            node for node in nodes if in_racks[self._racks[node]] > 1 and (size, group) in self._movable_replicas[node]
+        ]
         pairs = [
             (self._count[target], -self._count[source], target, source)
             for source in sources
@@ -197,16 +199,18 @@ class _Draft:
         self._move(size, group, source, target)
         return True
 
-    def even_disks(self) -> bool:
+    def balance_disks(self) -> bool:
         """Move data from disks that are fuller than the average to those that are emptier."""
         has_moved = False
-        self._is_uneven |= any(abs(self._fill(node) - self._average) > UNEVEN * self._band for node in self._held)
-        while self._is_uneven and self._even_disk():
+        self._is_uneven |= any(
+            abs(self._fill(node) - self._average) > UNEVEN * self._band for node in self._movable_replicas
+        )
+        while self._is_uneven and self._move_for_disk_balance():
             has_moved = True
         return has_moved
 
-    def _even_disk(self) -> bool:
-        for source, target in self._pairs({node: self._fill(node) for node in self._held}):
+    def _move_for_disk_balance(self) -> bool:
+        for source, target in self._source_target_pairs({node: self._fill(node) for node in self._movable_replicas}):
             before = self._excess(source, 0) + self._excess(target, 0)
             if not before:
                 continue
@@ -214,7 +218,7 @@ class _Draft:
             gap = self._fill(source) - self._fill(target)
             ideal = gap / (1 / self._capacity[source] + 1 / self._capacity[target])
             least = self._band * min(self._capacity[source], self._capacity[target]) / 100
-            for size, group in self._nearest(source, ideal, least):
+            for size, group in self._best_fitting_replicas(source, ideal, least):
                 if not self._may_move(size, group, source, target):
                     continue
                 if self._excess(source, -size) + self._excess(target, size) < before * 0.99:
@@ -222,12 +226,12 @@ class _Draft:
                     return True
         return False
 
-    def _nearest(self, source: NodeId, ideal: float, least: float) -> Iterator[tuple[int, GroupId]]:
+    def _best_fitting_replicas(self, source: NodeId, ideal: float, least: float) -> Iterator[tuple[int, GroupId]]:
         """Yield the replicas on `source` whose move would reduce the difference in usage between two disks.
 
         Those of size `ideal` come first, then smaller ones, then larger ones.
         """
-        held = self._held[source]
+        held = self._movable_replicas[source]
         middle = bisect_right(held, ideal, key=lambda item: item[0])
         for item in reversed(held[:middle]):
             if item[0] <= least:
@@ -241,12 +245,12 @@ class _Draft:
     def even_nodes(self) -> bool:
         """Move replicas from nodes with many replicas to those with few."""
         has_moved = False
-        while self._even_node():
+        while self._move_for_count_balance():
             has_moved = True
         return has_moved
 
-    def _even_node(self) -> bool:
-        for source, target in self._pairs(self._count):
+    def _move_for_count_balance(self) -> bool:
+        for source, target in self._source_target_pairs(self._count):
             if self._count[source] - self._count[target] < 2:
                 break  # the remaining pairs differ even less
             before = self._excess(source, 0) + self._excess(target, 0)
@@ -264,7 +268,7 @@ class _Draft:
         """Yield the replicas on `source` whose move spreads their topic better, then those whose move does not spread
         it worse, and then all. Each selection is ascending in size.
         """
-        held = self._held[source]
+        held = self._movable_replicas[source]
         topic_of = self._topic_of
         source_shares = self._shares[source]
         target_shares = self._shares[target]
@@ -275,11 +279,11 @@ class _Draft:
 
     # -- parts ---------------------------------------------------------------------------------------------------------
 
-    def _pairs(self, burden: Mapping[NodeId, float]) -> list[tuple[NodeId, NodeId]]:
+    def _source_target_pairs(self, burden: Mapping[NodeId, float]) -> list[tuple[NodeId, NodeId]]:
         """Return (source, target) pairs where the target has the smaller load, greatest difference first."""
         pairs = [
             (burden[target] - burden[source], source, target)
-            for source in self._held
+            for source in self._movable_replicas
             for target in self._target_nodes
             if burden[target] < burden[source]
         ]
@@ -313,8 +317,8 @@ class _Draft:
     def _move(self, size: int, group: GroupId, source: NodeId, target: NodeId) -> None:
         nodes = self.after[group]
         nodes[nodes.index(source)] = target
-        self._held[source].remove((size, group))
-        insort(self._held[target], (size, group))
+        self._movable_replicas[source].remove((size, group))
+        insort(self._movable_replicas[target], (size, group))
         for totals, amount in ((self._count, 1), (self._bytes, size)):
             totals[source] -= amount
             totals[target] += amount
@@ -338,7 +342,7 @@ class _Draft:
                     ((source, target) for source in leaving for target in missing),
                     key=lambda pair: (
                         self._hosts[pair[0]] != self._hosts[pair[1]],
-                        self._crowding([pair[1] if node == pair[0] else node for node in now]),
+                        self._rack_crowding_score([pair[1] if node == pair[0] else node for node in now]),
                     ),
                 )
                 now[now.index(source)] = target
@@ -346,12 +350,12 @@ class _Draft:
                 yield PlannedMove(group, self.disks[source], self.disks[target])
             self.after[group] = now
 
-    def _crowding(self, nodes: Sequence[NodeId]) -> int:
+    def _rack_crowding_score(self, nodes: Sequence[NodeId]) -> int:
         """Return a score that is lower when the nodes are spread over more racks, and more evenly."""
         return sum(count * count for count in Counter(self._racks[node] for node in nodes).values())
 
 
-def _preferences(draft: _Draft, measured: Measurements) -> dict[GroupId, Assignment]:
+def _choose_preferred_leaders(draft: _Draft, measured: Measurements) -> dict[GroupId, Assignment]:
     """Choose preferred leaders to even out leader load. Each change reduces the sum of the squared node loads."""
     traffic = {group: measured.traffic.get(group, 0) for group in [*draft.after, *(group for group, _ in draft.led)]}
     usual = max(TRAFFIC_LEAST, sum(traffic.values()) / max(1, len(traffic)))

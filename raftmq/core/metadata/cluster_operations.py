@@ -41,18 +41,18 @@ from raftmq.core.metadata.events import (
 from raftmq.core.metadata.host_grouping import host_of, on_same_host, with_processes
 from raftmq.core.metadata.image import (
     VACANT,
-    Load,
     MetadataImage,
+    NodeLoad,
     NodeRecord,
     OperationRecord,
     OperationState,
     PartitionRecord,
     TopicRecord,
-    taken,
+    existing_replicas,
 )
 from raftmq.core.metadata.min_in_sync import fit_to_replicas
 from raftmq.core.metadata.nodes import check_host
-from raftmq.core.metadata.placement import VOTERS_LEAST, Candidate, substitute
+from raftmq.core.metadata.placement import VOTERS_LEAST, Candidate, choose_replacement
 from raftmq.core.raft.membership import majority
 from raftmq.errors import (
     AlreadyExists,
@@ -134,17 +134,17 @@ def drain_node(image: MetadataImage, node: NodeId, in_sync: InSync, wall_ms: int
     if node_record.leaving:
         raise AlreadyExists(f"node {node} is drained already", field="node_id")
     _check_enough_nodes_remain(image, node)
-    for running in image.running():
+    for running in image.running_operations():
         if running.replication_factor >= image.hosts and not node_record.parent:
             raise PreconditionFailed(
                 f"cluster operation {running.id} needs {running.replication_factor} nodes for its replicas: cancel it, "
                 "or add another node first",
                 field="node_id",
             )
-    held = _held(image, lambda replica: _covers(image, node, replica))
+    held = _partitions_with_replica(image, lambda replica: _is_on_host(image, node, replica))
     target_hosts = {host_of(image, target) for target in _target_nodes(image, node)}
     for topic, partition in held:
-        source = next(replica for replica in partition.replicas if _covers(image, node, replica))
+        source = next(replica for replica in partition.replicas if _is_on_host(image, node, replica))
         _check_move_quorum(topic, partition, source.node, in_sync, "node_id")
         if not _can_move(image, partition, source, target_hosts):
             raise PreconditionFailed(
@@ -166,7 +166,7 @@ def remove_node(image: MetadataImage, node: NodeId, wall_ms: int) -> list[Event]
     _check_no_running_operation(image, node)
     if not node_record.leaving:
         raise PreconditionFailed(f"node {node} is not drained: drain it first", field="node_id")
-    if held := _held(image, lambda replica: _covers(image, node, replica), is_coming_too=True):
+    if held := _partitions_with_replica(image, lambda replica: _is_on_host(image, node, replica), is_coming_too=True):
         topic, partition = held[0]
         raise PreconditionFailed(
             f"node {node} holds or is receiving {len(held)} replicas (for example of partition {partition.partition} "
@@ -174,7 +174,7 @@ def remove_node(image: MetadataImage, node: NodeId, wall_ms: int) -> list[Event]
             field="node_id",
         )
     _check_enough_nodes_remain(image, node)
-    return _numbered(
+    return _assign_operation_ids(
         operation_started(
             image,
             OperationKind.REMOVE_NODE,
@@ -199,9 +199,9 @@ def repair_host(
     damaged = [
         number
         for number, disk in sorted(answered.items())
-        if _node(image, number, "node_id").id != disk or _lost(image, disk)
+        if _node(image, number, "node_id").id != disk or _partitions_lost_with_disk(image, disk)
     ]
-    return _numbered(
+    return _assign_operation_ids(
         started
         for number in damaged or [node]
         for started in repair_node(image, number, answered[number], in_sync, wall_ms)
@@ -228,7 +228,7 @@ def repair_node(
         raise PreconditionFailed(
             f"the disk of node {node} was removed from the cluster: empty its data directory first", field="node_id"
         )
-    lost = _lost(image, answered)
+    lost = _partitions_lost_with_disk(image, answered)
     if node_record.id == answered and not lost:
         raise PreconditionFailed(
             f"node {node} still has the disk that it registered with, so there is nothing to repair", field="node_id"
@@ -319,9 +319,9 @@ def reassign(
     )
 
 
-def balance(image: MetadataImage, moves: int, wall_ms: int) -> list[Event]:
+def start_rebalance(image: MetadataImage, moves: int, wall_ms: int) -> list[Event]:
     """Start a cluster rebalance of about `moves` replica moves. Raises PreconditionFailed if one is running."""
-    for running in image.running():
+    for running in image.running_operations():
         if running.kind is OperationKind.BALANCE:
             raise PreconditionFailed(f"cluster operation {running.id} is already balancing the cluster")
     return [operation_started(image, OperationKind.BALANCE, _NO_NODE, wall_ms, None, moves=moves)]
@@ -400,8 +400,8 @@ def moves_to_begin(
         Candidate(node_record.id, node_record.rack, node_record.id.node not in target_nodes, node_record.parent)
         for node_record in image.nodes.values()
     ]
-    held: dict[NodeId, Load] = {}
-    for _, partition in left(image, operation):
+    held: dict[NodeId, NodeLoad] = {}
+    for _, partition in partitions_left_to_move(image, operation):
         if partition.move is not None or not is_wanted(partition.group):
             continue
         source = next(replica for replica in partition.replicas if _must_move(image, operation, replica))
@@ -413,14 +413,16 @@ def moves_to_begin(
         else:
             held = held or dict(image.loads)
             kept = [replica.node for replica in partition.replicas if replica != source]
-            target = substitute(nodes, kept, held)
+            target = choose_replacement(nodes, kept, held)
             if target is not None:
-                held[target.node] = Load(held.get(target.node, Load()).replicas + 1)
+                held[target.node] = NodeLoad(held.get(target.node, NodeLoad()).replicas + 1)
         if target is not None:
             yield MoveBegun(operation.id, partition.group, source, target)
 
 
-def left(image: MetadataImage, operation: OperationRecord) -> list[tuple[TopicRecord, PartitionRecord]]:
+def partitions_left_to_move(
+    image: MetadataImage, operation: OperationRecord
+) -> list[tuple[TopicRecord, PartitionRecord]]:
     """Return the partitions in which a node drain, disk repair or replica move still has a replica to move, sorted by
     Raft group id.
 
@@ -437,10 +439,10 @@ def left(image: MetadataImage, operation: OperationRecord) -> list[tuple[TopicRe
         return [topic_and_partition] if topic_and_partition is not None and moving else []
     if operation.kind not in (OperationKind.DRAIN_NODE, OperationKind.REPAIR_NODE):
         return []
-    return _held(image, lambda replica: _must_move(image, operation, replica), is_coming_too=True)
+    return _partitions_with_replica(image, lambda replica: _must_move(image, operation, replica), is_coming_too=True)
 
 
-def moved(image: MetadataImage, group: GroupId) -> list[Event]:
+def complete_move(image: MetadataImage, group: GroupId) -> list[Event]:
     """Mark a partition's replica move as finished, once its Raft configuration includes the new replica."""
     topic_and_partition = image.partition(group)
     return (
@@ -450,7 +452,7 @@ def moved(image: MetadataImage, group: GroupId) -> list[Event]:
     )
 
 
-def abandoned(image: MetadataImage, group: GroupId) -> list[Event]:
+def abandon_move(image: MetadataImage, group: GroupId) -> list[Event]:
     """Mark a partition's replica move as rolled back, once its Raft configuration is the same as before the move."""
     topic_and_partition = image.partition(group)
     return [] if topic_and_partition is None else _end_move(image, topic_and_partition[1], MoveAbandoned(group))
@@ -477,13 +479,13 @@ def with_min_in_sync(image: MetadataImage, group: GroupId, events: list[Event]) 
     return events if settings == topic.settings else [*events, TopicAltered(topic.topic_id, settings)]
 
 
-def cancelled_at(image: MetadataImage, operation: OperationRecord) -> str:
+def cancellation_message(image: MetadataImage, operation: OperationRecord) -> str:
     """Return a message for the user about a cancelled cluster operation: how many replicas it had moved, and which
     command continues or reverts it. The message is empty if the operation needs no explanation.
     """
     node = operation.node
     moves = operation.moves
-    staying = len(left(image, operation))
+    staying = len(partitions_left_to_move(image, operation))
     gone = max(0, moves - staying)
     if operation.kind is OperationKind.REPAIR_NODE:
         return f"{gone} of {moves} replicas are on the new disk; 'raftmq cluster repair-node {node}' repairs the rest"
@@ -502,7 +504,7 @@ def cancelled_at(image: MetadataImage, operation: OperationRecord) -> str:
     )
 
 
-def done_at(image: MetadataImage, operation: OperationRecord) -> str:
+def completion_hint(image: MetadataImage, operation: OperationRecord) -> str:
     """Return a hint for the user on what to run after a finished cluster operation, or "" if none is needed.
 
     The hint names the command that reverts a drain, or that moves replicas to an empty node.
@@ -510,7 +512,9 @@ def done_at(image: MetadataImage, operation: OperationRecord) -> str:
     node = operation.node
     if operation.kind is OperationKind.DRAIN_NODE:
         return _return_to_service_hint(node)
-    is_empty = image.groups and not _held(image, lambda replica: _covers(image, node, replica), is_coming_too=True)
+    is_empty = image.groups and not _partitions_with_replica(
+        image, lambda replica: _is_on_host(image, node, replica), is_coming_too=True
+    )
     if operation.kind is OperationKind.ADD_NODE and is_empty:
         return f"node {node} gets new topics, but has no replicas yet: 'raftmq cluster balance' moves replicas to it"
     return ""
@@ -520,7 +524,7 @@ def _return_to_service_hint(node: NodeId) -> str:
     return f"'raftmq cluster add-node {node}' returns the node to service; 'raftmq cluster balance' then refills it"
 
 
-def ended(
+def end_operation(
     image: MetadataImage, operation: int, wall_ms: int, *, is_cancelled: bool = False, reason: str = ""
 ) -> list[Event]:
     operation_record = image.operations.get(operation)
@@ -549,7 +553,7 @@ def operation_started(
     )
 
 
-def _numbered(operations: Iterable[OperationStarted]) -> list[Event]:
+def _assign_operation_ids(operations: Iterable[OperationStarted]) -> list[Event]:
     """Give consecutive ids to cluster operations that start together, which would otherwise all have the same id."""
     return [replace(started, operation=started.operation + position) for position, started in enumerate(operations)]
 
@@ -569,7 +573,7 @@ def _node(image: MetadataImage, node: NodeId, field: str) -> NodeRecord:
     return node_record
 
 
-def known_topic(image: MetadataImage, name: str) -> TopicRecord:
+def require_topic(image: MetadataImage, name: str) -> TopicRecord:
     """Return a topic, which may be an internal one. Raises InvalidArgument or UnknownTopic."""
     if not name:
         raise InvalidArgument("a topic name is required", field="topic")
@@ -580,7 +584,7 @@ def known_topic(image: MetadataImage, name: str) -> TopicRecord:
 
 
 def _partition(image: MetadataImage, name: str, number: int) -> tuple[TopicRecord, PartitionRecord]:
-    topic = known_topic(image, name)
+    topic = require_topic(image, name)
     if number >= len(topic.partitions):
         raise UnknownPartition(
             f"topic {name} has partitions 0 to {len(topic.partitions) - 1}, not {number}", field="partition"
@@ -588,7 +592,7 @@ def _partition(image: MetadataImage, name: str, number: int) -> tuple[TopicRecor
     return topic, topic.partitions[number]
 
 
-def _held(
+def _partitions_with_replica(
     image: MetadataImage, which: Callable[[ReplicaId], bool], *, is_coming_too: bool = False
 ) -> list[tuple[TopicRecord, PartitionRecord]]:
     """Return the partitions that have a replica for which the predicate `which` is true, sorted by Raft group id.
@@ -608,19 +612,19 @@ def _held(
 
 def _must_move(image: MetadataImage, operation: OperationRecord, replica: ReplicaId) -> bool:
     if operation.kind is OperationKind.DRAIN_NODE:
-        return _covers(image, operation.node, replica)
+        return _is_on_host(image, operation.node, replica)
     node_record = image.nodes.get(operation.node)
     return replica.node == operation.node and (node_record is None or replica != node_record.id)
 
 
-def _covers(image: MetadataImage, node: NodeId, replica: ReplicaId) -> bool:
+def _is_on_host(image: MetadataImage, node: NodeId, replica: ReplicaId) -> bool:
     """Return whether a replica is on `node`, or on a node that runs as an additional process on that node's host."""
     return node in (replica.node, host_of(image, replica.node))
 
 
-def _lost(image: MetadataImage, disk: ReplicaId) -> list[tuple[TopicRecord, PartitionRecord]]:
+def _partitions_lost_with_disk(image: MetadataImage, disk: ReplicaId) -> list[tuple[TopicRecord, PartitionRecord]]:
     """Return the partitions that lost a replica when a node's disk was replaced by the new `disk`."""
-    return _held(image, lambda replica: replica.node == disk.node and replica != disk)
+    return _partitions_with_replica(image, lambda replica: replica.node == disk.node and replica != disk)
 
 
 def _target_nodes(image: MetadataImage, leaving: NodeId) -> frozenset[NodeId]:
@@ -634,14 +638,14 @@ def _target_nodes(image: MetadataImage, leaving: NodeId) -> frozenset[NodeId]:
 def _can_move(image: MetadataImage, partition: PartitionRecord, source: ReplicaId, target_hosts: set[NodeId]) -> bool:
     """Return whether any of `target_hosts` can take the partition's replica from `source`.
 
-    This is cheaper than calling ``substitute``, which matters because a node may hold thousands of replicas that no
-    other node can take.
+    This is cheaper than calling ``choose_replacement``, which matters because a node may hold thousands of replicas
+    that no other node can take.
     """
     return not target_hosts <= {host_of(image, replica.node) for replica in partition.replicas if replica != source}
 
 
 def _check_no_running_operation(image: MetadataImage, node: NodeId) -> None:
-    for running in image.running():
+    for running in image.running_operations():
         overlaps = running.node in (node, host_of(image, node)) or host_of(image, running.node) == node
         if overlaps and running.kind is not OperationKind.MOVE_REPLICA:
             raise PreconditionFailed(
@@ -686,7 +690,7 @@ def _check_move_quorum(
     old configuration and a quorum of the new one. Raises NotEnoughReplicas."""
     replicas = len(partition.replicas)
     now = set(in_sync.get(partition.group, ()))
-    if now and len(taken(partition.replicas)) < replicas:
+    if now and len(existing_replicas(partition.replicas)) < replicas:
         return  # recovered without a majority, and has a leader: its missing replicas must not prevent their repair
     where = f"partition {partition.partition} of {topic.name}"
     if len(now) < majority(replicas):
@@ -716,7 +720,7 @@ def is_given_up(image: MetadataImage, replica: ReplicaId) -> bool:
     return replica in image.removed and replica.node in image.nodes
 
 
-def give_up(
+def remove_lost_disks(
     image: MetadataImage, disks: Collection[ReplicaId], left: Mapping[GroupId, Collection[ReplicaId]], wall_ms: int
 ) -> list[Event]:
     """Return the events that remove permanently lost `disks` from the cluster during disaster recovery.
@@ -732,17 +736,25 @@ def give_up(
             image = image.replay(event)
             decided.append(event)
 
-    add([OperationCancelled(running.id) for running in image.running() if _depends_on_lost_disks(running, disks, left)])
+    add(
+        [
+            OperationCancelled(running.id)
+            for running in image.running_operations()
+            if _depends_on_lost_disks(running, disks, left)
+        ]
+    )
     for disk in sorted(disks):
         node_record = image.nodes.get(disk.node)
         if node_record is not None and node_record.id == disk:
-            add(_vacated(image, node_record, wall_ms))
+            add(_vacate_node(image, node_record, wall_ms))
     for group, members in sorted(left.items()):
         topic_and_partition = image.partition(group)
         add(
             []
             if topic_and_partition is None
-            else with_min_in_sync(image, group, _reassigned(image, topic_and_partition[1], frozenset(members)))
+            else with_min_in_sync(
+                image, group, _reassign_after_disk_loss(image, topic_and_partition[1], frozenset(members))
+            )
         )
     return decided
 
@@ -756,7 +768,9 @@ def _depends_on_lost_disks(operation: OperationRecord, disks: Collection[Replica
     return is_moved or operation.node in nodes or operation.to_node in nodes
 
 
-def _reassigned(image: MetadataImage, partition: PartitionRecord, left: frozenset[ReplicaId]) -> list[Event]:
+def _reassign_after_disk_loss(
+    image: MetadataImage, partition: PartitionRecord, left: frozenset[ReplicaId]
+) -> list[Event]:
     """Return the event that reassigns a partition after disk loss. The surviving replicas (`left`) stay, and each lost
     one is replaced by a placeholder without a disk.
 
@@ -773,7 +787,7 @@ def _reassigned(image: MetadataImage, partition: PartitionRecord, left: frozense
     return [] if (after, None) == (partition.replicas, partition.move) else [AssignmentChanged(partition.group, after)]
 
 
-def _vacated(image: MetadataImage, record: NodeRecord, wall_ms: int) -> list[Event]:
+def _vacate_node(image: MetadataImage, record: NodeRecord, wall_ms: int) -> list[Event]:
     node = record.id.node
     peer = (record.peer_host, record.peer_port)
     removed = operation_started(image, OperationKind.REMOVE_NODE, node, wall_ms, record.id, peer=peer)

@@ -165,9 +165,9 @@ def delete_topic(image: MetadataImage, name: str, protocol: str = "") -> list[Ev
     """
     if protocol not in ("", KAFKA, *PROTOCOL_GROUPS):
         raise InvalidArgument(f"must be empty, {AMQP}, {SQS} or {KAFKA}", field="protocol")
-    topic = topics.topic_of_users(image, name)
+    topic = topics.alterable_topic(image, name)
     if keeps_topic(image, topic, protocol):
-        return _leave(image, topic, protocol)
+        return _detach_queue(image, topic, protocol)
     suspended = _suspend_redrive_policies(image, name) if find(image, topic.topic_id, SQS) else []
     return [*topics.delete_topic(image, name), *suspended]
 
@@ -181,7 +181,7 @@ def keeps_topic(image: MetadataImage, topic: TopicRecord, protocol: str) -> bool
     return is_needed or not (was_created_as_queue(topic) or (protocol == AMQP and streams.is_own(topic.settings)))
 
 
-def _leave(image: MetadataImage, topic: TopicRecord, protocol: str) -> list[Event]:
+def _detach_queue(image: MetadataImage, topic: TopicRecord, protocol: str) -> list[Event]:
     """Return the events that delete the AMQP or SQS queue on a topic but keep the topic. They remove that protocol's
     delivery state (queue group) and its bindings, and replace its queue settings with a tombstone.
     """

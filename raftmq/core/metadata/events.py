@@ -182,12 +182,12 @@ class OperationKind(IntEnum):
     REPAIR_NODE = 5
     """A node's new disk replaces its lost disk in every group."""
     BALANCE = 6
-    """Replicas move until all nodes have their share. See ``written``."""
+    """Replicas move until all nodes have their share. See ``stored_kind``."""
     CHANGE_REPLICATION_FACTOR = 7
     """Each partition of a topic gains or loses replicas until it has the operation's `replication_factor`."""
 
     @property
-    def written(self) -> OperationKind:
+    def stored_kind(self) -> OperationKind:
         """The kind of cluster operation to store in the log and report in the API. For compatibility with older
         releases, a rebalance is encoded as adding node 0.
 
@@ -345,7 +345,7 @@ _KINDS: dict[type[Event], str] = {
 
 def _to_proto(event: Event) -> storage_pb2.MetadataEvent:
     if isinstance(event, OperationStarted):
-        event = replace(event, kind=event.kind.written)
+        event = replace(event, kind=event.kind.stored_kind)
     name = _FIELDS[type(event)]
     fields = to_fields(event)
     fields.pop("settings", None)

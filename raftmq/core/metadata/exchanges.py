@@ -21,7 +21,7 @@ from raftmq.core.metadata import virtual_hosts
 from raftmq.core.metadata.applied_policy import AppliedPolicy
 from raftmq.core.metadata.immutable_maps import SharedMap, with_changes, without
 from raftmq.core.metadata.incarnations import next_incarnation
-from raftmq.core.metadata.validation import check_name, fits, present
+from raftmq.core.metadata.validation import check_name, require_consistent, require_present
 from raftmq.errors import (
     AlreadyExists,
     InvalidArgument,
@@ -101,7 +101,7 @@ class Bindings(Collection[Binding]):
             self.next_position = len(self.positions)
 
     @classmethod
-    def restored(cls, positions: Mapping[Binding, int], next_position: int) -> Bindings:
+    def from_snapshot(cls, positions: Mapping[Binding, int], next_position: int) -> Bindings:
         """Rebuild an exchange's bindings from a metadata snapshot. `positions` maps each binding to its creation
         sequence number, and must be in that order.
         """
@@ -125,18 +125,18 @@ class Bindings(Collection[Binding]):
     def __repr__(self) -> str:
         return repr(tuple(self))
 
-    def changed(self, added: Iterable[Binding] = (), removed: Iterable[Binding] = ()) -> Bindings:
+    def with_changes(self, added: Iterable[Binding] = (), removed: Iterable[Binding] = ()) -> Bindings:
         after = Bindings(self)
         positions = dict(zip(dict.fromkeys(added), count(self.next_position)))
-        after.positions = self.positions.changed(positions, removed)
+        after.positions = self.positions.with_changes(positions, removed)
         after.next_position += len(positions)
         return after
 
-    def touched_since(self, before: Collection[Binding]) -> list[Binding] | None:
+    def changed_since(self, before: Collection[Binding]) -> list[Binding] | None:
         """Return the bindings that were added or removed since the older set of bindings `before`, in order, or None if
         that is unknown.
         """
-        return self.positions.touched_since(before.positions) if isinstance(before, Bindings) else None
+        return self.positions.keys_changed_since(before.positions) if isinstance(before, Bindings) else None
 
 
 @frozen
@@ -210,15 +210,15 @@ def replay_exchange(image: MetadataImage, event: ExchangeEvent) -> MetadataImage
     exchanges = image.exchanges
     match event:
         case ExchangeDeclared(name, kind, alternate, label):
-            fits(name not in exchanges and (not alternate or alternate in exchanges), event)
+            require_consistent(name not in exchanges and (not alternate or alternate in exchanges), event)
             ways = _with_way(image.ways, ("", alternate), (name, None)) if alternate else image.ways
             record = ExchangeRecord(name, kind, alternate, label, incarnation=next_incarnation(image))
             return replace(image, exchanges=with_changes(exchanges, {name: record}), ways=ways)
         case ExchangeRelabelled(name, label):
-            record = replace(present(exchanges.get(name), event), label=label)
+            record = replace(require_present(exchanges.get(name), event), label=label)
             return replace(image, exchanges=with_changes(exchanges, {name: record}))
         case ExchangeDeleted(name):
-            existing = present(exchanges.get(name), event)
+            existing = require_present(exchanges.get(name), event)
             binding_ways: list[Way] = [(name, binding) for binding in existing.bindings]
             alternate_way: list[Way] = [(name, None)] if existing.alternate else []
             image = _without_ways(
@@ -226,10 +226,14 @@ def replay_exchange(image: MetadataImage, event: ExchangeEvent) -> MetadataImage
             )
             return replace(image, exchanges=without(image.exchanges, [name]))
         case BindingAdded(exchange, binding):
-            existing = present(exchanges.get(exchange), event)
-            fits(binding not in existing.bindings and bool(binding.topic) != bool(binding.exchange), event)
-            fits((binding.topic in image.topics) if binding.topic else (binding.exchange in exchanges), event)
-            record = replace(existing, bindings=Bindings(existing.bindings).changed(added=[binding]))
+            existing = require_present(exchanges.get(exchange), event)
+            require_consistent(
+                binding not in existing.bindings and bool(binding.topic) != bool(binding.exchange), event
+            )
+            require_consistent(
+                (binding.topic in image.topics) if binding.topic else (binding.exchange in exchanges), event
+            )
+            record = replace(existing, bindings=Bindings(existing.bindings).with_changes(added=[binding]))
             return replace(
                 image,
                 exchanges=with_changes(exchanges, {exchange: record}),
@@ -237,11 +241,11 @@ def replay_exchange(image: MetadataImage, event: ExchangeEvent) -> MetadataImage
                 binding_count=image.binding_count + 1,
             )
         case BindingRemoved(exchange, binding):
-            fits(binding in present(exchanges.get(exchange), event).bindings, event)
+            require_consistent(binding in require_present(exchanges.get(exchange), event).bindings, event)
             return _without_ways(image, [(exchange, binding)])
 
 
-def index_ways(exchanges: Iterable[ExchangeRecord]) -> Ways:
+def index_routes(exchanges: Iterable[ExchangeRecord]) -> Ways:
     """Build the reverse index from each topic or exchange to the bindings and alternate exchange links into it."""
     ways: dict[Destination, dict[Way, None]] = {}
     for exchange in exchanges:
@@ -278,7 +282,7 @@ def _without_ways(image: MetadataImage, gone: Iterable[Way]) -> MetadataImage:
     for name, unbound in by_exchange.items():
         exchange = image.exchanges[name]
         alternate = "" if name in orphans else exchange.alternate
-        bindings = Bindings(exchange.bindings).changed((), unbound)
+        bindings = Bindings(exchange.bindings).with_changes((), unbound)
         records[name] = ExchangeRecord(
             name, exchange.kind, alternate, exchange.label, bindings, exchange.policy, exchange.incarnation
         )

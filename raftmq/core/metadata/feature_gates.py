@@ -150,12 +150,12 @@ FORWARDED_COMMITS = 16  # coordinators may propose commands of version 10: commi
 SMALL_BATCH_BYTES = 8 * 1024 * 1024
 
 
-def needed_for(event: Event) -> int:
+def required_version(event: Event) -> int:
     """Return the lowest cluster version in which leaders may propose `event`."""
     if isinstance(event, QueueGroupSet):
-        return max(GROUP_COLONS if ":" in event.name else 2, QUEUE_GROUP_SETTINGS.since(event.settings))
+        return max(GROUP_COLONS if ":" in event.name else 2, QUEUE_GROUP_SETTINGS.min_cluster_version(event.settings))
     if isinstance(event, TopicCreated | TopicAltered) and is_stream(event.settings):
-        return max(STREAMS, TOPIC_SETTINGS.since(event.settings))
+        return max(STREAMS, TOPIC_SETTINGS.min_cluster_version(event.settings))
     if isinstance(event, ExchangeDeclared) and event.kind is ExchangeKind.CONSISTENT_HASH:
         return CONSISTENT_HASH
     if isinstance(event, ExchangeDeclared | BindingAdded) and (
@@ -169,7 +169,7 @@ def needed_for(event: Event) -> int:
     if isinstance(event, PolicySet) and ALERT_AFTER in decode(event.definition):
         return ALERT_THRESHOLDS
     if isinstance(event, QueueGroupOverridden):
-        return max(POLICIES, QUEUE_GROUP_SETTINGS.since(event.settings))
+        return max(POLICIES, QUEUE_GROUP_SETTINGS.min_cluster_version(event.settings))
     if isinstance(event, PolicyEvent | PolicyApplied):
         return POLICIES
     if isinstance(event, NodeRegistered) and event.parent:
@@ -195,21 +195,21 @@ def needed_for(event: Event) -> int:
     if isinstance(event, UserSet) and len(event.verifiers) == 1:
         return SINGLE_VERIFIERS
     if isinstance(event, RulesSet):
-        return max(map(_needed_for_rule, event.rules), default=USERS)
+        return max(map(_required_version_for_rule, event.rules), default=USERS)
     if isinstance(event, UserEvent):
         return USERS
     if isinstance(event, PartitionsAdded):
         return MORE_PARTITIONS
     if isinstance(event, TopicCreated | TopicAltered) and event.settings.max_batch_bytes > SMALL_BATCH_BYTES:
-        return max(LARGE_BATCHES, TOPIC_SETTINGS.since(event.settings))
+        return max(LARGE_BATCHES, TOPIC_SETTINGS.min_cluster_version(event.settings))
     if isinstance(event, TopicCreated) and event.kind is not TopicKind.RECORDS:
         return 2 if event.kind is TopicKind.CONSUMER_GROUPS else TRANSACTIONS
     if isinstance(event, TopicCreated) and event.name.startswith("__"):
-        return max(UNDERSCORES, TOPIC_SETTINGS.since(event.settings))
-    return TOPIC_SETTINGS.since(event.settings) if isinstance(event, TopicCreated | TopicAltered) else 1
+        return max(UNDERSCORES, TOPIC_SETTINGS.min_cluster_version(event.settings))
+    return TOPIC_SETTINGS.min_cluster_version(event.settings) if isinstance(event, TopicCreated | TopicAltered) else 1
 
 
-def _needed_for_rule(rule: Rule) -> int:
+def _required_version_for_rule(rule: Rule) -> int:
     if rule.resource is Resource.BINDING:
         return RABBITMQ_USERS
     return VIRTUAL_HOSTS if rule.resource is not Resource.GROUP and VHOST_SEPARATOR in rule.name else USERS
@@ -225,7 +225,7 @@ def batch_bytes_max(cluster_version: int) -> int:
     return TOPIC_SETTINGS["max_batch_bytes"].high
 
 
-def supported(settings: QueueSettings, cluster_version: int) -> QueueSettings:
+def supported_settings(settings: QueueSettings, cluster_version: int) -> QueueSettings:
     """Return the queue `settings` that this cluster version can store. If it is older than the version DUE_TIMES, the
     settings that were added in DUE_TIMES or later are reset to their defaults.
 
@@ -252,13 +252,13 @@ class VersionStatus:
     """Nodes that have not reported yet which version they understand, ascending."""
 
 
-def standing(image: MetadataImage, members: Iterable[ReplicaId]) -> VersionStatus:
+def version_status(image: MetadataImage, members: Iterable[ReplicaId]) -> VersionStatus:
     """Report how far the cluster version can be raised, and which nodes hold it back.
 
-    See ``allowed`` for `members`.
+    See ``gate_events`` for `members`.
     """
     newest = max([image.cluster_version, *(node.max_cluster_version for node in image.nodes.values())])
-    unheard = _unheard(image, members)
+    unheard = _nodes_without_version(image, members)
     behind = [
         number
         for number, node in sorted(image.nodes.items())
@@ -267,38 +267,38 @@ def standing(image: MetadataImage, members: Iterable[ReplicaId]) -> VersionStatu
     return VersionStatus(image.cluster_version, newest, tuple(behind), tuple(unheard))
 
 
-def allowed(image: MetadataImage, members: Iterable[ReplicaId], decided: Sequence[Event]) -> list[Event]:
+def gate_events(image: MetadataImage, members: Iterable[ReplicaId], decided: Sequence[Event]) -> list[Event]:
     """Check that the cluster version supports the metadata events `decided`, and return the events to propose. A new
     cluster is upgraded automatically: if the events need a higher version, an event that raises it comes first.
 
     `members` are the replicas of the metadata, whether their nodes have registered or not. Raises ClusterTooOld, and
     NotReady while a member has not reported yet which version it understands.
     """
-    needed = max((needed_for(event) for event in decided), default=1)
+    needed = max((required_version(event) for event in decided), default=1)
     if needed <= image.cluster_version:
         return list(decided)
-    raised_to(needed, image, members)  # raises an error if a member does not understand the version
+    raise_version(needed, image, members)  # raises an error if a member does not understand the version
     if image.cluster_version != NEW_CLUSTER:
         raise ClusterTooOld(
             f"this feature needs cluster version {needed}. The cluster stays at {image.cluster_version} for "
             "now, so that its nodes can still be downgraded; 'raftmq cluster upgrade' raises it",
             metadata={"needed_version": str(needed), "cluster_version": str(image.cluster_version)},
         )
-    return [ClusterVersionRaised(common(image, members)), *decided]
+    return [ClusterVersionRaised(common_version(image, members)), *decided]
 
 
-def common(image: MetadataImage, members: Iterable[ReplicaId]) -> int:
+def common_version(image: MetadataImage, members: Iterable[ReplicaId]) -> int:
     """Return the newest cluster version that both this release and all member nodes support.
 
     Returns 0 if the cluster already uses it, or if a member has not reported its version yet.
     """
-    if not image.nodes or _unheard(image, members):
+    if not image.nodes or _nodes_without_version(image, members):
         return 0
     newest = min(CLUSTER_VERSION, *(node.max_cluster_version for node in image.nodes.values()))
     return newest if newest > image.cluster_version else 0
 
 
-def raised_to(version: int, image: MetadataImage, members: Iterable[ReplicaId]) -> list[Event]:
+def raise_version(version: int, image: MetadataImage, members: Iterable[ReplicaId]) -> list[Event]:
     """Return the event that raises the cluster version to `version`, or no events if the cluster has reached it.
 
     Raises ClusterTooOld if a node does not support that version, and NotReady if a member has not reported its version
@@ -313,7 +313,7 @@ def raised_to(version: int, image: MetadataImage, members: Iterable[ReplicaId]) 
             f"this feature needs cluster version {version}, which node {nodes} does not support: upgrade it first",
             metadata={"nodes": nodes, "needed_version": str(version), "cluster_version": str(image.cluster_version)},
         )
-    if unheard := _unheard(image, members):
+    if unheard := _nodes_without_version(image, members):
         nodes = ", ".join(map(str, unheard))
         raise NotReady(
             f"this feature needs cluster version {version}, but node {nodes} has yet to register and report "
@@ -338,7 +338,7 @@ class Hold:
     """Fenced nodes, ascending: they may come back with an older release."""
 
 
-def hold(
+def upgrade_hold(
     image: MetadataImage, members: Iterable[ReplicaId], windows: Mapping[NodeId, int], elapsed_ms: int
 ) -> Hold | None:
     """Return why the automatic upgrade of the cluster version is postponed, or None if the version may be raised now or
@@ -348,7 +348,7 @@ def hold(
     nodes support the next one. 0 keeps it until an operator raises it. `elapsed_ms` is how long all nodes have
     supported it.
     """
-    version = common(image, members)
+    version = common_version(image, members)
     if not version or image.cluster_version == NEW_CLUSTER:
         return None
     held_by = tuple(node for node in sorted(image.nodes) if not windows[node])
@@ -359,7 +359,7 @@ def hold(
     return Hold(version, left_ms) if left_ms > 0 else None
 
 
-def _unheard(image: MetadataImage, members: Iterable[ReplicaId]) -> list[NodeId]:
+def _nodes_without_version(image: MetadataImage, members: Iterable[ReplicaId]) -> list[NodeId]:
     """Return the nodes that have not reported yet which cluster version they understand.
 
     These are initial members that have not registered yet, and nodes whose disk was replaced, as the new process may

@@ -22,7 +22,7 @@ from raftmq.core.metadata.exchanges import (
     ExchangeEvent,
     ExchangeRecord,
     Ways,
-    index_ways,
+    index_routes,
     replay_exchange,
     without_ways_to,
 )
@@ -33,7 +33,7 @@ from raftmq.core.metadata.queue_groups import QueueGroupEvent, QueueGroupRecord,
 from raftmq.core.metadata.quota import QuotaEvent, Quotas, replay_quota
 from raftmq.core.metadata.share_groups import ShareGroups, ShareGroupSet, replay_share_group, with_kinds
 from raftmq.core.metadata.users import NO_USERS, UserEvent, Users, replay_user
-from raftmq.core.metadata.validation import fits, present
+from raftmq.core.metadata.validation import require_consistent, require_present
 from raftmq.core.metadata.virtual_hosts import (
     VirtualHostAltered,
     VirtualHostCreated,
@@ -187,7 +187,7 @@ def is_vacant(replica: ReplicaId) -> bool:
     return replica.store == VACANT
 
 
-def taken(replicas: Iterable[ReplicaId]) -> tuple[ReplicaId, ...]:
+def existing_replicas(replicas: Iterable[ReplicaId]) -> tuple[ReplicaId, ...]:
     """Return the replicas that exist on a disk, without the placeholders that stand for lost replicas.
 
     Vacant replicas occur only in a partition that was recovered without a majority and has not regained all of its
@@ -202,7 +202,7 @@ def _fields_of(event: Event) -> dict[str, Any]:
 
 
 @frozen
-class Load:
+class NodeLoad:
     """The number of replicas and preferred leaderships that are already assigned to a node."""
 
     replicas: int = 0
@@ -210,9 +210,9 @@ class Load:
     """Partitions whose preferred leader is this node."""
 
 
-def _loaded(
-    loads: Mapping[NodeId, Load], added: Iterable[PartitionRecord], removed: Iterable[PartitionRecord] = ()
-) -> Mapping[NodeId, Load]:
+def _updated_loads(
+    loads: Mapping[NodeId, NodeLoad], added: Iterable[PartitionRecord], removed: Iterable[PartitionRecord] = ()
+) -> Mapping[NodeId, NodeLoad]:
     counts = {node: [load.replicas, load.leaders] for node, load in loads.items()}
     for partitions, step in ((added, 1), (removed, -1)):
         for partition in partitions:
@@ -220,7 +220,7 @@ def _loaded(
                 count = counts.setdefault(replica.node, [0, 0])
                 count[0] += step
                 count[1] += 0 if place else step
-    return SharedMap({node: Load(*count) for node, count in sorted(counts.items()) if count[0]})
+    return SharedMap({node: NodeLoad(*count) for node, count in sorted(counts.items()) if count[0]})
 
 
 def _empty() -> Mapping[Any, Any]:
@@ -266,7 +266,7 @@ class MetadataImage:
     rules: Rules = field(default_factory=dict)
     topic_names: Mapping[int, str] = field(default_factory=_empty)
     """The topic names, keyed by topic id."""
-    loads: Mapping[NodeId, Load] = field(default_factory=_empty)
+    loads: Mapping[NodeId, NodeLoad] = field(default_factory=_empty)
     """The load of each node that has replicas, as it will be after the moves in progress."""
     queue_groups_by_topic: Mapping[int, tuple[QueueGroupRecord, ...]] = field(default_factory=_empty)
     ways: Ways = field(default_factory=_empty)
@@ -320,14 +320,16 @@ class MetadataImage:
         """
         return topic_id < self.next_topic_id
 
-    def running(self) -> list[OperationRecord]:
+    def running_operations(self) -> list[OperationRecord]:
         """Return the cluster operations, such as node drains, that have not ended, oldest first."""
         return [operation for _, operation in sorted(self.operations.items()) if not operation.is_over]
 
     def replication_change(self, topic: TopicRecord) -> OperationRecord | None:
         """Return the running operation that changes the topic's replication factor, if there is one."""
         wanted = OperationKind.CHANGE_REPLICATION_FACTOR, topic.partitions[0].group
-        return next((operation for operation in self.running() if (operation.kind, operation.group) == wanted), None)
+        return next(
+            (operation for operation in self.running_operations() if (operation.kind, operation.group) == wanted), None
+        )
 
     def moves_of(self, operation: int) -> list[PartitionRecord]:
         """Return the partitions in which a cluster operation is now moving a replica, sorted by Raft group id."""
@@ -342,7 +344,7 @@ class MetadataImage:
         """Return the peer addresses of the nodes that are being added or removed."""
         return {
             operation.node: (operation.peer_host, operation.peer_port)
-            for operation in self.running()
+            for operation in self.running_operations()
             if operation.peer_host
         }
 
@@ -352,7 +354,8 @@ class MetadataImage:
         """
         node_record = self.nodes.get(replica.node)
         return (node_record is not None and node_record.id == replica) or any(
-            operation.kind is OperationKind.ADD_NODE and operation.replica == replica for operation in self.running()
+            operation.kind is OperationKind.ADD_NODE and operation.replica == replica
+            for operation in self.running_operations()
         )
 
     def has_removed(self, node: NodeId) -> bool:
@@ -361,13 +364,14 @@ class MetadataImage:
             node not in self.nodes
             and any(disk.node == node for disk in self.removed)
             and not any(
-                operation.kind is OperationKind.ADD_NODE and operation.node == node for operation in self.running()
+                operation.kind is OperationKind.ADD_NODE and operation.node == node
+                for operation in self.running_operations()
             )
         )
 
     def replay(self, event: Event) -> MetadataImage:
-        """Return the metadata image after `event`. The caller sets the new version with `at`. Raises PoisonEntry if the
-        event contradicts the image.
+        """Return the metadata image after `event`. The caller sets the new version with `with_version`. Raises
+        PoisonEntry if the event contradicts the image.
         """
         if isinstance(event, VirtualHostCreated):
             event = replace(event, incarnation=next_incarnation(self))
@@ -424,34 +428,34 @@ class MetadataImage:
             case events.TopicDeleted(topic_id):
                 return self._delete(topic_id)
             case events.ProducerIdsAllocated(_, first, count):
-                fits(first == self.next_producer_id and count > 0, event)
+                require_consistent(first == self.next_producer_id and count > 0, event)
                 return replace(self, next_producer_id=ProducerId(first + count))
             case events.ClusterVersionRaised(version):
-                fits(version > self.cluster_version, event)
+                require_consistent(version > self.cluster_version, event)
                 raised = replace(self, cluster_version=version)
                 return with_kinds(raised) if self.cluster_version < QUEUE_GROUP_KINDS <= version else raised
             case events.AssignmentChanged(group, replicas):
-                fits(len(replicas) > 0, event)
-                partition = self._known(event, group)
+                require_consistent(len(replicas) > 0, event)
+                partition = self._require_partition(event, group)
                 return self._with_partition(replace(partition, replicas=replicas, move=None, moves=partition.moves + 1))
             case events.OperationStarted():
                 return self._start(event)
             case events.MoveBegun():
                 return self._begin_move(event)
             case events.MoveAbandoned(group):
-                partition = self._known(event, group)
-                fits(partition.move is not None, event)
+                partition = self._require_partition(event, group)
+                require_consistent(partition.move is not None, event)
                 return self._with_partition(replace(partition, move=None))
             case events.OperationCancelled(operation):
                 return self._cancel(event, operation)
             case events.OperationEnded():
                 return self._end(event)
 
-    def at(self, version: LogIndex) -> MetadataImage:
+    def with_version(self, version: LogIndex) -> MetadataImage:
         """Return this metadata image with a new version, which is the log index of the replayed entry."""
         return replace(self, version=version)
 
-    def reindexed(self) -> MetadataImage:
+    def with_rebuilt_indexes(self) -> MetadataImage:
         """Return the metadata image with its lookup indexes rebuilt, since snapshots do not store them."""
         by_topic: dict[int, tuple[QueueGroupRecord, ...]] = {}
         for _, group in sorted(self.queue_groups.items()):
@@ -461,10 +465,10 @@ class MetadataImage:
             self,
             groups=SharedMap(dict(sorted(places.items()))),
             topic_names=SharedMap({topic.topic_id: name for name, topic in self.topics.items()}),
-            loads=_loaded({}, (partition for _, partition in self.partitions())),
+            loads=_updated_loads({}, (partition for _, partition in self.partitions())),
             queue_groups_by_topic=SharedMap(by_topic),
             ranked_policies=index_policies(self.policies.values()),
-            ways=index_ways(self.exchanges.values()),
+            ways=index_routes(self.exchanges.values()),
             binding_count=sum(len(exchange.bindings) for exchange in self.exchanges.values()),
         )
 
@@ -520,7 +524,7 @@ class MetadataImage:
         return replace(self, nodes=with_changes(self.nodes, changed))
 
     def _create(self, event: events.TopicCreated) -> MetadataImage:
-        fits(event.name not in self.topics and event.topic_id == self.next_topic_id, event)
+        require_consistent(event.name not in self.topics and event.topic_id == self.next_topic_id, event)
         topic = TopicRecord(event.topic_id, event.name, event.replication_factor, (), event.settings, kind=event.kind)
         topic = self._with_factor(topic, event.replication_factor)
         names = with_changes(self.topic_names, {event.topic_id: event.name})
@@ -543,13 +547,13 @@ class MetadataImage:
             for assigned in event.partitions
         )
         for number, partition in enumerate(added):
-            fits(partition.partition == len(topic.partitions) + number, event)
-            fits(partition.group == self.next_group_id + number and len(partition.replicas) > 0, event)
+            require_consistent(partition.partition == len(topic.partitions) + number, event)
+            require_consistent(partition.group == self.next_group_id + number and len(partition.replicas) > 0, event)
         places = {partition.group: (topic.name, partition.partition) for partition in added}
         image = self._with_topic(replace(topic, partitions=topic.partitions + added))
         next_group_id = GroupId(self.next_group_id + len(added))
         groups = with_changes(self.groups, places)
-        loads = _loaded(self.loads, added)
+        loads = _updated_loads(self.loads, added)
         return replace(image, groups=groups, loads=loads, next_group_id=next_group_id)
 
     def _with_topic(self, topic: TopicRecord) -> MetadataImage:
@@ -558,7 +562,7 @@ class MetadataImage:
     def _apply_policy(self, event: PolicyApplied) -> MetadataImage:
         if not event.exchange:
             return self._with_topic(replace(self._topic(event.topic_id, "given a policy"), policy=event.policy))
-        exchange = replace(present(self.exchanges.get(event.exchange), event), policy=event.policy)
+        exchange = replace(require_present(self.exchanges.get(event.exchange), event), policy=event.policy)
         return replace(self, exchanges=with_changes(self.exchanges, {exchange.name: exchange}))
 
     def _topic(self, topic_id: int, what: str) -> TopicRecord:
@@ -574,7 +578,7 @@ class MetadataImage:
             topics=without(self.topics, [topic.name]),
             topic_names=without(self.topic_names, [topic_id]),
             groups=without(self.groups, [partition.group for partition in topic.partitions]),
-            loads=_loaded(self.loads, (), topic.partitions),
+            loads=_updated_loads(self.loads, (), topic.partitions),
             queue_groups=without(self.queue_groups, [queue.id for queue in self.queue_groups_of(topic_id)]),
             queue_groups_by_topic=without(self.queue_groups_by_topic, [topic_id]),
         )
@@ -583,7 +587,7 @@ class MetadataImage:
     # -- operations --------------------------------------------------------------------------------------------------
 
     def _start(self, event: events.OperationStarted) -> MetadataImage:
-        fits(event.operation == self.next_operation_id, event)
+        require_consistent(event.operation == self.next_operation_id, event)
         started = OperationRecord(**_fields_of(event))
         over = [number for number, operation_record in sorted(self.operations.items()) if operation_record.is_over]
         kept = without(self.operations, over[: max(0, len(over) - OPERATIONS_KEPT)])
@@ -591,7 +595,7 @@ class MetadataImage:
             self, operations=with_changes(kept, {event.operation: started}), next_operation_id=event.operation + 1
         )
         if event.replication_factor:
-            topic, _ = present(self.partition(event.group), event)
+            topic, _ = require_present(self.partition(event.group), event)
             return image._with_topic(self._with_factor(topic, event.replication_factor))
         node_record = image.nodes.get(event.node)
         if event.kind is OperationKind.MOVE_REPLICA or node_record is None:
@@ -608,21 +612,23 @@ class MetadataImage:
         return image._with_leaving(event.node, event.kind is OperationKind.DRAIN_NODE)
 
     def _begin_move(self, move: events.MoveBegun) -> MetadataImage:
-        partition = self._known(move, move.group)
+        partition = self._require_partition(move, move.group)
         moving = replace(partition, move=move)
         after = moving.replicas_after
-        fits(partition.move is None and move.operation in self.operations, move)
-        fits(0 < len(after) == len({replica.node for replica in after}) and set(after) != set(partition.replicas), move)
+        require_consistent(partition.move is None and move.operation in self.operations, move)
+        require_consistent(
+            0 < len(after) == len({replica.node for replica in after}) and set(after) != set(partition.replicas), move
+        )
         return self._with_partition(moving)
 
     def _cancel(self, event: Event, operation: int) -> MetadataImage:
-        operation_record = present(self.operations.get(operation), event)
-        fits(operation_record.state is OperationState.RUNNING, event)
+        operation_record = require_present(self.operations.get(operation), event)
+        require_consistent(operation_record.state is OperationState.RUNNING, event)
         return self._with_operation(replace(operation_record, state=OperationState.CANCELLING))
 
     def _end(self, event: events.OperationEnded) -> MetadataImage:
-        operation_record = present(self.operations.get(event.operation), event)
-        fits(not operation_record.is_over and not self.moves_of(event.operation), event)
+        operation_record = require_present(self.operations.get(event.operation), event)
+        require_consistent(not operation_record.is_over and not self.moves_of(event.operation), event)
         state = OperationState.CANCELLED if event.is_cancelled else OperationState.DONE
         image = self._with_operation(
             replace(operation_record, state=state, reason=event.reason, ended_ms=event.wall_ms)
@@ -640,12 +646,12 @@ class MetadataImage:
 
     # -- partitions --------------------------------------------------------------------------------------------------
 
-    def _known(self, event: Event, group: GroupId) -> PartitionRecord:
-        return present(self.partition(group), event)[1]
+    def _require_partition(self, event: Event, group: GroupId) -> PartitionRecord:
+        return require_present(self.partition(group), event)[1]
 
     def _with_partition(self, changed: PartitionRecord) -> MetadataImage:
         topic = self.topics[self.groups[changed.group][0]]
         partitions = list(topic.partitions)
-        loads = _loaded(self.loads, [changed], [partitions[changed.partition]])
+        loads = _updated_loads(self.loads, [changed], [partitions[changed.partition]])
         partitions[changed.partition] = changed
         return replace(self, loads=loads)._with_topic(replace(topic, partitions=tuple(partitions)))

@@ -37,15 +37,15 @@ class _Change(Generic[KeyT]):
 class SharedMap(Mapping[KeyT, ValueT]):
     """An immutable mapping that is cheap to copy with changes.
 
-    Invariant: the entries are those of `_bulk` without the keys `_gone`, then updated by `_newer`. Dictionaries that
-    two mappings share are never written to.
+    Invariant: the entries are those of `_bulk` without the keys `_removed_keys`, then updated by `_newer`. Dictionaries
+    that two mappings share are never written to.
     """
 
-    __slots__ = ("_bulk", "_change", "_gone", "_length", "_newer")
+    __slots__ = ("_bulk", "_change", "_length", "_newer", "_removed_keys")
 
     def __init__(self, entries: Mapping[KeyT, ValueT] | None = None) -> None:
         self._bulk: dict[KeyT, ValueT] = dict(entries or {})
-        self._gone: set[KeyT] = set()
+        self._removed_keys: set[KeyT] = set()
         self._newer: dict[KeyT, ValueT] = {}
         self._length = len(self._bulk)
         self._change: _Change[KeyT] = _Change()
@@ -53,52 +53,52 @@ class SharedMap(Mapping[KeyT, ValueT]):
     def get(self, key: KeyT, default: Any = None, /) -> Any:
         if key in self._newer:
             return self._newer[key]
-        return default if self._gone and key in self._gone else self._bulk.get(key, default)
+        return default if self._removed_keys and key in self._removed_keys else self._bulk.get(key, default)
 
     def __getitem__(self, key: KeyT) -> ValueT:
         if key in self._newer:
             return self._newer[key]
-        if key in self._gone:
+        if key in self._removed_keys:
             raise KeyError(key)
         return self._bulk[key]
 
     def __contains__(self, key: object) -> bool:
-        return key in self._newer or (key in self._bulk and key not in self._gone)
+        return key in self._newer or (key in self._bulk and key not in self._removed_keys)
 
     def __len__(self) -> int:
         return self._length
 
     def __iter__(self) -> Iterator[KeyT]:
-        return iter(self._folded())
+        return iter(self._flatten())
 
     def keys(self) -> KeysView[KeyT]:
-        return self._folded().keys()
+        return self._flatten().keys()
 
     def values(self) -> ValuesView[ValueT]:
-        return self._folded().values()
+        return self._flatten().values()
 
     def items(self) -> ItemsView[KeyT, ValueT]:
-        return self._folded().items()
+        return self._flatten().items()
 
     def __repr__(self) -> str:
-        return repr(self._folded())
+        return repr(self._flatten())
 
-    def changed(self, changes: Mapping[KeyT, ValueT], gone: Iterable[KeyT] = ()) -> SharedMap[KeyT, ValueT]:
+    def with_changes(self, changes: Mapping[KeyT, ValueT], gone: Iterable[KeyT] = ()) -> SharedMap[KeyT, ValueT]:
         """Return a copy with the keys in `gone` removed, and then `changes` applied."""
-        if (len(self._newer) + len(self._gone)) ** 2 > 2 * len(self._bulk):
-            self._folded()
+        if (len(self._newer) + len(self._removed_keys)) ** 2 > 2 * len(self._bulk):
+            self._flatten()
         after: SharedMap[KeyT, ValueT] = object.__new__(SharedMap)
-        after._bulk, after._gone, after._newer = self._bulk, self._gone.copy(), self._newer.copy()
+        after._bulk, after._removed_keys, after._newer = self._bulk, self._removed_keys.copy(), self._newer.copy()
         removed = [key for key in dict.fromkeys(gone) if key in self]
         for key in removed:
             after._newer.pop(key, None)
-            after._gone.add(key)
+            after._removed_keys.add(key)
         after._length = self._length - len(removed) + sum(key not in after for key in changes)
         after._newer.update(changes)
         after._change = _Change((*removed, *changes), self._change) if self._change.count < REMEMBERED else _Change()
         return after
 
-    def touched_since(self, before: Mapping[KeyT, ValueT]) -> list[KeyT] | None:
+    def keys_changed_since(self, before: Mapping[KeyT, ValueT]) -> list[KeyT] | None:
         """Return the keys that were set or removed since `before`, ordered by their last change, or None if unknown."""
         if not isinstance(before, SharedMap):
             return None
@@ -111,33 +111,33 @@ class SharedMap(Mapping[KeyT, ValueT]):
             change = change.before
         return list(dict.fromkeys(keys))[::-1]
 
-    def _folded(self) -> dict[KeyT, ValueT]:
-        if self._newer or self._gone:
+    def _flatten(self) -> dict[KeyT, ValueT]:
+        if self._newer or self._removed_keys:
             bulk = self._bulk.copy()
-            for key in self._gone:
+            for key in self._removed_keys:
                 bulk.pop(key, None)
             bulk.update(self._newer)
             self._bulk = bulk
-            self._gone = set()
+            self._removed_keys = set()
             self._newer = {}
         return self._bulk
 
 
-def _shared(mapping: Mapping[KeyT, ValueT]) -> SharedMap[KeyT, ValueT]:
+def _as_shared_map(mapping: Mapping[KeyT, ValueT]) -> SharedMap[KeyT, ValueT]:
     return mapping if type(mapping) is SharedMap else SharedMap(mapping)
 
 
 def with_changes(mapping: Mapping[KeyT, ValueT], changes: Mapping[KeyT, ValueT]) -> Mapping[KeyT, ValueT]:
-    return _shared(mapping).changed(changes)
+    return _as_shared_map(mapping).with_changes(changes)
 
 
 def without(mapping: Mapping[KeyT, ValueT], gone: Iterable[KeyT]) -> Mapping[KeyT, ValueT]:
-    return _shared(mapping).changed({}, gone)
+    return _as_shared_map(mapping).with_changes({}, gone)
 
 
-def touched(before: Mapping[KeyT, ValueT], after: Mapping[KeyT, ValueT]) -> list[KeyT] | None:
-    """Return the keys that changed between two mappings, or None if unknown. See ``SharedMap.touched_since``."""
-    return after.touched_since(before) if isinstance(after, SharedMap) else None
+def tracked_changed_keys(before: Mapping[KeyT, ValueT], after: Mapping[KeyT, ValueT]) -> list[KeyT] | None:
+    """Return the keys that changed between two mappings, or None if unknown. See ``SharedMap.keys_changed_since``."""
+    return after.keys_changed_since(before) if isinstance(after, SharedMap) else None
 
 
 def differences(
@@ -156,6 +156,6 @@ def changed_keys(before: Mapping[KeyT, ValueT], after: Mapping[KeyT, ValueT]) ->
         return []
     if not before:
         return list(after)
-    keys = touched(before, after)
+    keys = tracked_changed_keys(before, after)
     candidates = dict.fromkeys((*before, *after)) if keys is None else keys
     return [key for key in candidates if before.get(key) is not after.get(key)]

@@ -26,7 +26,7 @@ def next_incarnation(image: MetadataImage) -> int:
     return image.version + 1 if image.cluster_version >= INCARNATIONS else 0
 
 
-def of_virtual_host(image: MetadataImage, broker_name: str) -> int | None:
+def virtual_host_incarnation(image: MetadataImage, broker_name: str) -> int | None:
     """Return the incarnation of the virtual host that has this name or prefix in it, or None if it does not exist."""
     if not (prefix := prefix_of(broker_name)):
         return 0
@@ -34,7 +34,7 @@ def of_virtual_host(image: MetadataImage, broker_name: str) -> int | None:
     return None if record is None else record.incarnation
 
 
-def of_exchange(image: MetadataImage, name: str) -> int | None:
+def exchange_incarnation(image: MetadataImage, name: str) -> int | None:
     """Return the incarnation of an exchange, or None if it does not exist."""
     record = image.exchanges.get(name)
     return None if record is None else record.incarnation

@@ -10,7 +10,7 @@ from raftmq.core.metadata.events import Event, TopicDeleted, TopicDemoted
 from raftmq.core.metadata.exchanges import BindingAdded
 from raftmq.core.metadata.image import MetadataImage, TopicRecord
 from raftmq.core.metadata.queue_groups import QueueGroupSet
-from raftmq.core.metadata.topics import CreateTopic, TopicPolicy, check_mirror_source, create_topic, topic_of_users
+from raftmq.core.metadata.topics import CreateTopic, TopicPolicy, alterable_topic, check_mirror_source, create_topic
 from raftmq.errors import InvalidArgument, PreconditionFailed, UnknownTopic
 
 PENDING = "pending failback to "
@@ -78,7 +78,7 @@ def _topic(image: MetadataImage, topic_id: int, source: str) -> TopicRecord:
     topic = image.topic_by_id(topic_id)
     if topic is None:
         raise UnknownTopic("the topic was deleted during its failback", field="topic")
-    return topic_of_users(image, topic.name)
+    return alterable_topic(image, topic.name)
 
 
 def _expect_pending(topic: TopicRecord, epoch: int) -> None:

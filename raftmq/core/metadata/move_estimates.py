@@ -58,10 +58,10 @@ def moves_of(image: MetadataImage, operation: OperationRecord, in_sync: InSync |
     else:
         moves = [partition.move for partition in image.moves_of(operation.id) if partition.move is not None]
         moves += moves_to_begin(image, operation)
-    return [single for move in moves for single in _by_replica(image, move)]
+    return [single for move in moves for single in _split_by_replica(image, move)]
 
 
-def _by_replica(image: MetadataImage, move: MoveBegun) -> list[MoveBegun]:
+def _split_by_replica(image: MetadataImage, move: MoveBegun) -> list[MoveBegun]:
     """Split a move into one for each replica. An added replica has no source, and a removed one has no target."""
     topic_and_partition = image.partition(move.group)
     if topic_and_partition is None or not move.replicas:
@@ -71,7 +71,7 @@ def _by_replica(image: MetadataImage, move: MoveBegun) -> list[MoveBegun]:
     return [MoveBegun(move.operation, move.group, source, target) for source, target in zip_longest(removed, added)]
 
 
-def outlook(
+def estimate_moves(
     image: MetadataImage,
     moves: Sequence[PlannedMove | MoveBegun],
     size: Mapping[GroupId, int],
@@ -104,12 +104,12 @@ def outlook(
         tuple(moves),
         {move.group: size.get(move.group, 0) for move in moves},
         int(1000 * (copying_s + verifying_s)) + round(waves * MOVE_MS),
-        _shares(nodes, before.items(), size),
-        _shares(nodes, (after | dict(preferences or {})).items(), size),
+        _node_shares(nodes, before.items(), size),
+        _node_shares(nodes, (after | dict(preferences or {})).items(), size),
     )
 
 
-def _shares(
+def _node_shares(
     nodes: Iterable[NodeId], assigned: Iterable[tuple[GroupId, Sequence[ReplicaId]]], size: Mapping[GroupId, int]
 ) -> dict[NodeId, Share]:
     replicas = Counter[NodeId]()

@@ -100,12 +100,12 @@ def was_removed(node: NodeId) -> PreconditionFailed:
 
 def set_fenced(image: MetadataImage, node: NodeId, fenced: bool) -> list[Event]:
     """Fence a node whose session has expired, or unfence one whose heartbeats arrive again. Raises UnknownNode."""
-    if _registered(image, node).fenced == fenced:
+    if _require_node(image, node).fenced == fenced:
         return []
     return [NodeFenced(node) if fenced else NodeUnfenced(node)]
 
 
-def _registered(image: MetadataImage, node: NodeId) -> NodeRecord:
+def _require_node(image: MetadataImage, node: NodeId) -> NodeRecord:
     node_record = image.nodes.get(node)
     if node_record is None:
         raise UnknownNode(f"node {node} has never registered", field="node")
@@ -134,5 +134,5 @@ def _check_registration(event: NodeRegistered) -> None:
 
 def allocate_producer_ids(image: MetadataImage, node: NodeId) -> list[Event]:
     """Allocate a block of producer ids that only `node` will assign to producers. Raises UnknownNode."""
-    _registered(image, node)
+    _require_node(image, node)
     return [ProducerIdsAllocated(node, ProducerId(image.next_producer_id), PRODUCER_ID_BLOCK)]

@@ -22,7 +22,7 @@ from math import lcm
 from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.ids import GroupId, LogIndex, NodeId, ReplicaId
 from raftmq.core.metadata.host_grouping import host_of
-from raftmq.core.metadata.image import Load, MetadataImage, is_vacant, taken
+from raftmq.core.metadata.image import MetadataImage, NodeLoad, existing_replicas, is_vacant
 from raftmq.core.raft.membership import majority
 from raftmq.core.raft.types import Membership
 from raftmq.errors import InvalidArgument, NotEnoughReplicas
@@ -58,7 +58,7 @@ Assignment = tuple[ReplicaId, ...]
 """Replicas of a partition in order of preference."""
 
 
-def eligible(
+def eligible_nodes(
     nodes: Sequence[Candidate], replication_factor: int, unreachable: Collection[NodeId] = ()
 ) -> list[Candidate]:
     """Return the nodes that may get a new partition's replicas. These are the live nodes and, if they are too few for
@@ -90,8 +90,8 @@ def eligible(
     return [replace(node, fenced=False) for node in ranked if best.get(node.host_id) == state(node)]
 
 
-def place(
-    nodes: Sequence[Candidate], partitions: int, replication_factor: int, already: Mapping[NodeId, Load]
+def place_replicas(
+    nodes: Sequence[Candidate], partitions: int, replication_factor: int, already: Mapping[NodeId, NodeLoad]
 ) -> list[Assignment]:
     """Choose nodes for the replicas of `partitions` new partitions. `already` has the current load of each node, and a
     node that it does not list counts as empty.
@@ -113,7 +113,7 @@ def place(
     return _prefer_leaders(chosen, already)
 
 
-def place_on(
+def explicit_placement(
     wanted: Sequence[Sequence[int]], nodes: Sequence[Candidate], partitions: int, replication_factor: int
 ) -> list[Assignment]:
     """Return the placement that a client has chosen. `wanted` has the node ids of each new partition.
@@ -135,12 +135,15 @@ def place_on(
         if count_hosts(chosen) < replication_factor:
             problem = f"replicas must be on different hosts, but nodes {list(ids)} include two processes of one host"
             raise InvalidArgument(problem, field="assignments")
-        eligible(chosen, replication_factor)
+        eligible_nodes(chosen, replication_factor)
     return [tuple(by_id[node].id for node in ids) for ids in wanted]
 
 
-def led_by(
-    node: int, nodes: Sequence[Candidate], placed: Sequence[Assignment], already: Mapping[NodeId, Load] | None = None
+def with_preferred_leader(
+    node: int,
+    nodes: Sequence[Candidate],
+    placed: Sequence[Assignment],
+    already: Mapping[NodeId, NodeLoad] | None = None,
 ) -> list[Assignment]:
     """Return the replica placement `placed` with `node` as the preferred leader of every partition.
 
@@ -155,21 +158,21 @@ def led_by(
     ]
     if not processes:
         return list(placed)
-    leaders = {process.id: (already or {}).get(process.id.node, Load()).leaders for process in processes}
+    leaders = {process.id: (already or {}).get(process.id.node, NodeLoad()).leaders for process in processes}
     same_host = {candidate.id for candidate in nodes if candidate.host_id == processes[0].host_id}
     same_rack = {candidate.id for candidate in nodes if candidate.failure_domain == processes[0].failure_domain}
 
-    def led(replicas: Assignment) -> Assignment:
+    def choose_leader(replicas: Assignment) -> Assignment:
         leader = min(leaders, key=lambda replica: (leaders[replica], replica not in replicas, replica))
         leaders[leader] += 1
         leaving = max(reversed(replicas), key=lambda replica: (replica in same_host, replica in same_rack))
         return (leader, *(replica for replica in replicas if replica != leaving))
 
-    return [led(replicas) for replicas in placed]
+    return [choose_leader(replicas) for replicas in placed]
 
 
-def substitute(
-    nodes: Sequence[Candidate], kept: Collection[NodeId], already: Mapping[NodeId, Load]
+def choose_replacement(
+    nodes: Sequence[Candidate], kept: Collection[NodeId], already: Mapping[NodeId, NodeLoad]
 ) -> ReplicaId | None:
     """Choose the node for a replacement replica, in a partition whose other replicas stay on the nodes `kept`.
 
@@ -182,7 +185,7 @@ def substitute(
     fit = [node.id for node in nodes if not node.fenced and node.host_id not in hosts]
     return min(
         fit,
-        key=lambda replica: (taken.count(racks[replica.node]), already.get(replica.node, Load()).replicas, replica),
+        key=lambda replica: (taken.count(racks[replica.node]), already.get(replica.node, NodeLoad()).replicas, replica),
         default=None,
     )
 
@@ -197,13 +200,13 @@ class _Spread:
     `nodes` has no effect.
     """
 
-    def __init__(self, nodes: Sequence[Candidate], already: Mapping[NodeId, Load]) -> None:
+    def __init__(self, nodes: Sequence[Candidate], already: Mapping[NodeId, NodeLoad]) -> None:
         self._racks: dict[tuple[str, int], list[ReplicaId]] = {}
         for node in nodes:
             self._racks.setdefault(node.failure_domain, []).append(node.id)
         self._host = {node.id: node.host_id for node in nodes}
         self._hosts_in = {rack: {self._host[member] for member in members} for rack, members in self._racks.items()}
-        self._load = {node.id: already.get(node.id.node, Load()).replicas for node in nodes}
+        self._load = {node.id: already.get(node.id.node, NodeLoad()).replicas for node in nodes}
         # Racks are compared by their replicas per node. The weights scale this quotient to an integer.
         scale = lcm(*(len(members) for members in self._racks.values()))
         self._weight = {rack: scale // len(members) for rack, members in self._racks.items()}
@@ -230,10 +233,10 @@ class _Spread:
         return tuple(chosen)
 
 
-def _prefer_leaders(chosen: Sequence[Assignment], already: Mapping[NodeId, Load]) -> list[Assignment]:
+def _prefer_leaders(chosen: Sequence[Assignment], already: Mapping[NodeId, NodeLoad]) -> list[Assignment]:
     """Put the preferred leader of each partition first, and spread leaders over the nodes as evenly as the replicas
     allow."""
-    leaders = {replica: already.get(replica.node, Load()).leaders for replicas in chosen for replica in replicas}
+    leaders = {replica: already.get(replica.node, NodeLoad()).leaders for replicas in chosen for replica in replicas}
     first: list[ReplicaId] = []
     for replicas in chosen:
         leader = min(replicas, key=lambda replica: (leaders[replica], replica))
@@ -264,7 +267,7 @@ def _move_leader(chosen: Sequence[Assignment], first: list[ReplicaId], leaders: 
         while waiting:
             node = waiting.popleft()
             if leaders[node] <= leaders[source] - 2:
-                _hand_over(source, node, came_by, first)
+                _shift_leadership(source, node, came_by, first)
                 leaders[source] -= 1
                 leaders[node] += 1
                 return True
@@ -276,7 +279,9 @@ def _move_leader(chosen: Sequence[Assignment], first: list[ReplicaId], leaders: 
     return False
 
 
-def _hand_over(source: ReplicaId, target: ReplicaId, came_by: Mapping[ReplicaId, int], first: list[ReplicaId]) -> None:
+def _shift_leadership(
+    source: ReplicaId, target: ReplicaId, came_by: Mapping[ReplicaId, int], first: list[ReplicaId]
+) -> None:
     """Shift one preferred leadership from node `source` to node `target` through a chain of intermediate nodes, each of
     which gains one leadership and gives up another. `came_by` describes the chain.
 
@@ -366,7 +371,7 @@ def plan_voters(
     `membership` is the current, committed configuration. `match_index` is the last log index that each member holds
     durably, and `silent` has the members that do not respond.
     """
-    registered = frozenset(taken(node.id for node in image.nodes.values()))
+    registered = frozenset(existing_replicas(node.id for node in image.nodes.values()))
     if missing := registered - membership.all:
         return MembershipPlan(Membership(membership.voters, learners=membership.learners | missing))
     wanted, waits = _voters(image, membership.voters)

@@ -82,7 +82,7 @@ def _key(policy: PolicyEvent) -> str:
     return f"{VirtualHost(policy.vhost).prefix}/{'operator' if policy.is_operator else 'user'}/{policy.name}"
 
 
-def _ranked(policies: Iterable[PolicySet]) -> tuple[PolicySet, ...]:
+def _sort_by_priority(policies: Iterable[PolicySet]) -> tuple[PolicySet, ...]:
     return tuple(sorted(policies, key=lambda policy: (-policy.priority, policy.name, policy.is_operator)))
 
 
@@ -90,7 +90,9 @@ def index_policies(policies: Iterable[PolicySet]) -> RankedPolicies:
     by_prefix: dict[str, list[PolicySet]] = {}
     for policy in policies:
         by_prefix.setdefault(VirtualHost(policy.vhost).prefix, []).append(policy)
-    return SharedMap({prefix: _ranked(vhost_policies) for prefix, vhost_policies in sorted(by_prefix.items())})
+    return SharedMap(
+        {prefix: _sort_by_priority(vhost_policies) for prefix, vhost_policies in sorted(by_prefix.items())}
+    )
 
 
 def replay_policy(image: MetadataImage, event: PolicyEvent) -> MetadataImage:
@@ -102,7 +104,7 @@ def replay_policy(image: MetadataImage, event: PolicyEvent) -> MetadataImage:
     ranked = tuple(policy for policy in image.ranked_policies.get(prefix, ()) if policy is not existing_policy)
     if isinstance(event, PolicySet):
         policies = with_changes(image.policies, {event.key: event})
-        ranked = _ranked([*ranked, event])
+        ranked = _sort_by_priority([*ranked, event])
     else:
         policies = without(image.policies, [event.key])
     index = image.ranked_policies
@@ -114,14 +116,14 @@ def replay_policy(image: MetadataImage, event: PolicyEvent) -> MetadataImage:
 
 
 @lru_cache(POLICIES_MAX)
-def compiled(pattern: str) -> SearchPattern:
+def compile_pattern(pattern: str) -> SearchPattern:
     """Compile the regular expression by which a policy selects queues and exchanges by name. Raises ValueError if it is
     invalid.
     """
     return SearchPattern(pattern)
 
 
-def validated(policy: PolicySet) -> PolicySet:
+def validate_policy(policy: PolicySet) -> PolicySet:
     """Return the policy in the form that is stored. Raises InvalidArgument with the field of SetPolicyRequest."""
     if not policy.name.isprintable() or not 0 < len(policy.name.encode()) <= NAME_BYTES_MAX:
         raise InvalidArgument(
@@ -132,10 +134,10 @@ def validated(policy: PolicySet) -> PolicySet:
     if not -(2**63) <= policy.priority < 2**63:
         raise InvalidArgument("a policy's priority must fit into 64 bits", field="policy.priority")
     try:
-        compiled(policy.pattern)
+        compile_pattern(policy.pattern)
     except ValueError as error:
         raise InvalidArgument(str(error), field="policy.pattern") from None
-    return replace(policy, definition=definitions.normalized(policy.definition))
+    return replace(policy, definition=definitions.normalize_definition(policy.definition))
 
 
 def set_policy(image: MetadataImage, policy: PolicySet, *, only_new: bool = False) -> list[PolicySet]:
@@ -143,7 +145,7 @@ def set_policy(image: MetadataImage, policy: PolicySet, *, only_new: bool = Fals
 
     Raises InvalidArgument, NotFound (the virtual host does not exist), or PreconditionFailed at a limit.
     """
-    policy, prefix = validated(policy), VirtualHost(policy.vhost).prefix
+    policy, prefix = validate_policy(policy), VirtualHost(policy.vhost).prefix
     if virtual_hosts.find(image, policy.vhost) is None:
         raise NotFound(f"there is no virtual host {policy.vhost[:100]!r}", field="policy.vhost")
     existing_policy = image.policies.get(policy.key)
@@ -157,7 +159,7 @@ def set_policy(image: MetadataImage, policy: PolicySet, *, only_new: bool = Fals
             field="policy.name",
         )
     patterns = {policy.pattern, *(other.pattern for other in image.policies.values() if other is not existing_policy)}
-    if sum(compiled(pattern).steps for pattern in patterns) > STEPS_TOTAL_MAX:
+    if sum(compile_pattern(pattern).steps for pattern in patterns) > STEPS_TOTAL_MAX:
         raise PreconditionFailed(
             "the patterns of all policies together are too complex: simplify or delete some", field="policy.pattern"
         )
@@ -175,7 +177,7 @@ def delete_policy(image: MetadataImage, policy: PolicyDeleted) -> list[PolicyDel
 # -- matching ----------------------------------------------------------------------------------------------------------
 
 
-def matching(image: MetadataImage, prefix: str, name: str, kind: str) -> AppliedPolicy | None:
+def matching_policies(image: MetadataImage, prefix: str, name: str, kind: str) -> AppliedPolicy | None:
     """Return the highest-priority policy and operator policy that match a queue or an exchange, or None if there is
     neither. `prefix` identifies the virtual host.
 
@@ -187,15 +189,15 @@ def matching(image: MetadataImage, prefix: str, name: str, kind: str) -> Applied
             policy.is_operator not in matches
             and kind in APPLY_TO[policy.apply_to]
             and not (policy.is_operator and kind == EXCHANGE)
-            and compiled(policy.pattern).search(name)
+            and compile_pattern(policy.pattern).search(name)
             and definitions.is_applicable(definitions.decode(policy.definition), kind)
         ):
             matches[policy.is_operator] = policy
-    return _combined(matches.get(False), matches.get(True)) if matches else None
+    return _combine_policies(matches.get(False), matches.get(True)) if matches else None
 
 
 @lru_cache(POLICIES_MAX)
-def _combined(policy: PolicySet | None, operator: PolicySet | None) -> AppliedPolicy:
+def _combine_policies(policy: PolicySet | None, operator: PolicySet | None) -> AppliedPolicy:
     names = ["" if applied is None else applied.name for applied in (policy, operator)]
     given = [{} if applied is None else definitions.decode(applied.definition) for applied in (policy, operator)]
     return AppliedPolicy(names[0], names[1], definitions.encode(definitions.with_operator_policy(*given)))

@@ -80,7 +80,7 @@ _UNKNOWN_TO = {
 # -- parsing and validation --------------------------------------------------------------------------------------------
 
 
-def normalized(text: str) -> str:
+def normalize_definition(text: str) -> str:
     """Validate a policy definition in JSON, and return it in the form that is stored. Raises InvalidArgument."""
     if (size := len(text.encode())) > DEFINITION_BYTES_MAX:
         raise InvalidArgument(f"must be at most {DEFINITION_BYTES_MAX} bytes long, not {size}", field=_FIELD)
@@ -167,7 +167,7 @@ def is_applicable(definition: Definition, kind: str) -> bool:
 # -- precedence --------------------------------------------------------------------------------------------------------
 
 
-def _merged(declared: Definition, given: Definition, given_wins: Callable[[str], bool]) -> dict[str, Any]:
+def _merge_arguments(declared: Definition, given: Definition, given_wins: Callable[[str], bool]) -> dict[str, Any]:
     merged = {**given, **declared}
     for key in (key for key in given if key in declared):
         if key in _LIMITS:
@@ -181,9 +181,9 @@ def with_operator_policy(definition: Definition, operator: Definition) -> Defini
     """Merge the definitions of a policy and an operator policy. If both set a limit, the lower one applies. For other
     keys that both set, the operator policy wins.
     """
-    merged = _merged(definition, operator, lambda _: True)
+    merged = _merge_arguments(definition, operator, lambda _: True)
     if dead_letters_anywhere(merged):
-        del merged[DEAD_LETTER_EXCHANGE]  # see ``normalized``
+        del merged[DEAD_LETTER_EXCHANGE]  # see ``normalize_definition``
     return merged
 
 
@@ -206,7 +206,7 @@ def effective_arguments(arguments: Mapping[str, Any], definition: Definition) ->
     given = {key: value for key, value in definition.items() if key in SUPPORTED_KEYS and key != ALTERNATE_EXCHANGE}
     if given.get(DEAD_LETTER_EXCHANGE) == DEFAULT_EXCHANGE:
         given[DEAD_LETTER_EXCHANGE] = ""
-    merged = _merged(declared, given, lambda key: key == OVERFLOW and queue_type(arguments) == QUORUM)
+    merged = _merge_arguments(declared, given, lambda key: key == OVERFLOW and queue_type(arguments) == QUORUM)
     if queue_type(arguments) == STREAM:
         merged |= given
     return {f"x-{key}": value for key, value in merged.items()}

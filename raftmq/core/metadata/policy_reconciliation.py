@@ -4,8 +4,8 @@ Only the controller leader matches patterns against durable queues and exchanges
 the log. Replay therefore stays cheap, and does not depend on how a release matches or merges. The code that delivers
 messages reads a queue group's `settings` as usual, so a policy holds for every protocol.
 
-A new or changed queue gets its policy in the same log entry (`following`), so it never runs without it. After a policy
-has changed, ``controller.policy_rollout`` updates the existing ones in batches.
+A new or changed queue gets its policy in the same log entry (`policy_events_for_change`), so it never runs without it.
+After a policy has changed, ``controller.policy_rollout`` updates the existing ones in batches.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from raftmq.core.metadata.events import (
 from raftmq.core.metadata.exchanges import ExchangeDeclared, ExchangeRecord, ExchangeRelabelled
 from raftmq.core.metadata.image import MetadataImage, TopicRecord
 from raftmq.core.metadata.immutable_maps import differences
-from raftmq.core.metadata.policies import matching
+from raftmq.core.metadata.policies import matching_policies
 from raftmq.core.metadata.queue_groups import QueueGroupDeleted, QueueGroupOverridden, QueueGroupSet, work_queues_of
 
 
@@ -64,7 +64,9 @@ def policy_of_topic(image: MetadataImage, topic: TopicRecord) -> AppliedPolicy |
     groups = work_queues_of(image, topic.topic_id)
     prefix = prefix_of(topic.name)
     if streams.is_own(topic.settings):
-        return matching(image, prefix, _declaration(topic.name, topic.settings.amqp_settings)[0], definitions.STREAM)
+        return matching_policies(
+            image, prefix, _declaration(topic.name, topic.settings.amqp_settings)[0], definitions.STREAM
+        )
     if (
         not groups
         or topic.mirror_source
@@ -78,7 +80,7 @@ def policy_of_topic(image: MetadataImage, topic: TopicRecord) -> AppliedPolicy |
         if arguments is None or streams.is_adopted(topic.settings)
         else definitions.queue_type(arguments)
     )
-    if (policy := matching(image, prefix, name, kind)) is None:
+    if (policy := matching_policies(image, prefix, name, kind)) is None:
         return None
     unused_ms = definitions.decode(policy.definition).get(definitions.EXPIRES)
     if unused_ms and groups[0].name in PROTOCOL_GROUPS and not keeps_topic(image, topic, groups[0].name):
@@ -88,7 +90,7 @@ def policy_of_topic(image: MetadataImage, topic: TopicRecord) -> AppliedPolicy |
 
 def _policy_of_exchange(image: MetadataImage, exchange: ExchangeRecord) -> AppliedPolicy | None:
     name, arguments = _declaration(exchange.name, exchange.label)
-    if (policy := matching(image, prefix_of(exchange.name), name, definitions.EXCHANGE)) is None:
+    if (policy := matching_policies(image, prefix_of(exchange.name), name, definitions.EXCHANGE)) is None:
         return None
     if exchange.alternate or definitions.ALTERNATE_EXCHANGE in (arguments or ()):
         return policy
@@ -119,7 +121,7 @@ def updates(image: MetadataImage, topics: Iterable[str] = (), exchanges: Iterabl
     ]
 
 
-def following(before: MetadataImage, after: MetadataImage, decided: Sequence[Event]) -> list[Event]:
+def policy_events_for_change(before: MetadataImage, after: MetadataImage, decided: Sequence[Event]) -> list[Event]:
     """Return the events that apply the matching policies to the queues and exchanges that a metadata change creates or
     alters. `decided` has the events of that change, and `before` and `after` are the metadata around it. The result
     belongs in the same log entry as `decided`.

@@ -20,7 +20,7 @@ from raftmq.common.ids import GroupId
 from raftmq.core.metadata import virtual_hosts
 from raftmq.core.metadata.exchanges import check_routing_key
 from raftmq.core.metadata.immutable_maps import with_changes, without
-from raftmq.core.metadata.validation import GROUP, check_name, fits, present
+from raftmq.core.metadata.validation import GROUP, check_name, require_consistent, require_present
 from raftmq.errors import (
     InvalidArgument,
     PreconditionFailed,
@@ -137,7 +137,9 @@ def set_group(image: MetadataImage, request: SetQueueGroup) -> list[QueueGroupSe
     return [QueueGroupSet(number, topic_id, request.name, request.settings)]
 
 
-def first_groups(image: MetadataImage, topic: str, groups: Sequence[tuple[str, QueueSettings]]) -> list[QueueGroupSet]:
+def create_initial_groups(
+    image: MetadataImage, topic: str, groups: Sequence[tuple[str, QueueSettings]]
+) -> list[QueueGroupSet]:
     """Create the initial queue groups of a new topic.
 
     Raises the same errors as ``set_group``, with the field names of CreateTopicRequest.
@@ -279,30 +281,30 @@ def replay_queue_group(image: MetadataImage, event: QueueGroupEvent) -> Metadata
     existing_group = image.queue_groups.get(event.id)
     next_id = image.next_queue_group_id
     if isinstance(event, QueueGroupDeleted):
-        index = _indexed(image, present(existing_group, event), is_gone=True)
+        index = _updated_group_index(image, require_present(existing_group, event), is_gone=True)
         return replace(image, queue_groups=without(image.queue_groups, [event.id]), queue_groups_by_topic=index)
     if isinstance(event, QueueGroupOverridden):
-        existing_group = present(existing_group, event)
+        existing_group = require_present(existing_group, event)
         overridden = None if event.settings == existing_group.own_settings else existing_group.own_settings
         group = replace(
             existing_group, settings=event.settings, overridden=overridden, version=existing_group.version + 1
         )
     elif existing_group is None:
-        fits(event.id == next_id, event)
+        require_consistent(event.id == next_id, event)
         next_id += 1
         group = QueueGroupRecord(event.id, event.topic_id, event.name, event.settings, added_from=image.next_group_id)
     else:
-        fits((existing_group.topic_id, existing_group.name) == (event.topic_id, event.name), event)
+        require_consistent((existing_group.topic_id, existing_group.name) == (event.topic_id, event.name), event)
         group = replace(existing_group, settings=event.settings, overridden=None, version=existing_group.version + 1)
     return replace(
         image,
         queue_groups=with_changes(image.queue_groups, {event.id: group}),
-        queue_groups_by_topic=_indexed(image, group),
+        queue_groups_by_topic=_updated_group_index(image, group),
         next_queue_group_id=next_id,
     )
 
 
-def _indexed(
+def _updated_group_index(
     image: MetadataImage, group: QueueGroupRecord, *, is_gone: bool = False
 ) -> Mapping[int, tuple[QueueGroupRecord, ...]]:
     """Return the index of queue groups by topic, with `group` updated or removed."""

@@ -12,18 +12,24 @@ from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import replace
 
 from raftmq.common.ids import GroupId, NodeId, ReplicaId
-from raftmq.core.metadata.cluster_operations import InSync, MoveSlots, known_topic, operation_started, with_min_in_sync
+from raftmq.core.metadata.cluster_operations import (
+    InSync,
+    MoveSlots,
+    operation_started,
+    require_topic,
+    with_min_in_sync,
+)
 from raftmq.core.metadata.events import Event, MoveBegun, OperationKind
 from raftmq.core.metadata.image import (
     REPLICATION_FACTORS,
-    Load,
     MetadataImage,
+    NodeLoad,
     OperationRecord,
     PartitionRecord,
     TopicRecord,
-    taken,
+    existing_replicas,
 )
-from raftmq.core.metadata.placement import Assignment, Candidate, count_hosts, substitute
+from raftmq.core.metadata.placement import Assignment, Candidate, choose_replacement, count_hosts
 from raftmq.core.metadata.topics import INTERNAL_TOPICS
 from raftmq.errors import InvalidArgument, PreconditionFailed
 
@@ -34,7 +40,7 @@ def change(image: MetadataImage, name: str, factor: int, in_sync: InSync, wall_m
     Raises InvalidArgument, UnknownTopic or PreconditionFailed. The last also says that a node is down, because a client
     would retry NotEnoughReplicas silently until its deadline.
     """
-    topic = known_topic(image, name)
+    topic = require_topic(image, name)
     field = "replication_factor"
     if factor < 1:
         raise InvalidArgument("the replication factor must be at least 1", field=field)
@@ -50,14 +56,16 @@ def change(image: MetadataImage, name: str, factor: int, in_sync: InSync, wall_m
         )
     for partition in topic.partitions:
         synced = up.intersection(in_sync.get(partition.group, ()))  # A leader that is down announces nothing new.
-        if len(partition.replicas) != factor and not _resized(nodes, partition, factor, synced, dict(image.loads), {}):
+        if len(partition.replicas) != factor and not _resize_replica_set(
+            nodes, partition, factor, synced, dict(image.loads), {}
+        ):
             live = count_hosts(node for node in nodes if not node.fenced)
             raise PreconditionFailed(
                 f"partition {partition.partition} of {name} cannot get {factor} replicas now: {len(synced)} of its "
                 f"{len(partition.replicas)} are in sync, and {live} nodes are up",
                 field=field,
             )
-    return [_started(image, topic, factor, wall_ms)]
+    return [_operation_started_event(image, topic, factor, wall_ms)]
 
 
 def grow_internal_topics(image: MetadataImage, factor: int, wall_ms: int) -> list[Event]:
@@ -67,12 +75,12 @@ def grow_internal_topics(image: MetadataImage, factor: int, wall_ms: int) -> lis
     events: list[Event] = []
     for topic in filter(None, map(image.topics.get, INTERNAL_TOPICS.values())):
         if topic.replicas < factor and not topic.has_chosen_replicas and image.replication_change(topic) is None:
-            events.append(_started(image, topic, factor, wall_ms))
+            events.append(_operation_started_event(image, topic, factor, wall_ms))
             image = image.replay(events[-1])
     return events
 
 
-def _started(image: MetadataImage, topic: TopicRecord, factor: int, wall_ms: int) -> Event:
+def _operation_started_event(image: MetadataImage, topic: TopicRecord, factor: int, wall_ms: int) -> Event:
     kind = OperationKind.CHANGE_REPLICATION_FACTOR
     group = topic.partitions[0].group
     event = operation_started(image, kind, NodeId(0), wall_ms, None, group=group, moves=_difference(topic, factor))
@@ -117,7 +125,7 @@ def moves_to_begin(
     for partition in partitions:
         if partition.move is not None or len(partition.replicas) == factor or not is_wanted(partition.group):
             continue
-        if replicas := _resized(nodes, partition, factor, in_sync.get(partition.group, ()), loads, leaders):
+        if replicas := _resize_replica_set(nodes, partition, factor, in_sync.get(partition.group, ()), loads, leaders):
             leaders[partition.replicas[0]] -= 1
             leaders[replicas[0]] += 1
             yield MoveBegun(operation.id, partition.group, None, None, replicas)
@@ -133,7 +141,7 @@ def find_awaited_nodes(image: MetadataImage, operation: OperationRecord, in_sync
     awaited: set[NodeId] = set()
     for partition in () if topic_and_partition is None else topic_and_partition[0].partitions:
         if len(partition.replicas) != factor:
-            nodes = {replica.node for replica in taken(partition.replicas)}
+            nodes = {replica.node for replica in existing_replicas(partition.replicas)}
             awaited |= nodes.difference(in_sync.get(partition.group) or nodes)
             awaited |= down if len(partition.replicas) < factor else down & nodes
     return sorted(awaited)
@@ -144,12 +152,12 @@ def _candidates(image: MetadataImage) -> list[Candidate]:
     return [Candidate(node.id, node.rack, node.fenced or node.leaving, node.parent) for node in image.nodes.values()]
 
 
-def _resized(
+def _resize_replica_set(
     nodes: list[Candidate],
     partition: PartitionRecord,
     factor: int,
     in_sync: Collection[NodeId],
-    loads: dict[NodeId, Load],
+    loads: dict[NodeId, NodeLoad],
     leaders: Mapping[ReplicaId, int],
 ) -> Assignment:
     """Choose a partition's `factor` replicas, and count the change in `loads`. Return none if that is not possible now.
@@ -161,10 +169,10 @@ def _resized(
         return ()
     replicas = list(partition.replicas)
     while len(replicas) < factor:
-        if (added := substitute(nodes, [replica.node for replica in replicas], loads)) is None:
+        if (added := choose_replacement(nodes, [replica.node for replica in replicas], loads)) is None:
             return ()
         replicas.append(added)
-        loads[added.node] = Load(loads.get(added.node, Load()).replicas + 1)
+        loads[added.node] = NodeLoad(loads.get(added.node, NodeLoad()).replicas + 1)
     nodes_by_id = {node.id: node for node in nodes}
     if len(replicas) > factor:
         replicas = [replica for replica in replicas if replica in nodes_by_id and replica.node in in_sync]
@@ -174,17 +182,22 @@ def _resized(
     while len(replicas) > factor:
         removed = _least_useful(replicas, nodes_by_id, loads)
         replicas.remove(removed)
-        loads[removed.node] = Load(loads.get(removed.node, Load()).replicas - 1)
+        loads[removed.node] = NodeLoad(loads.get(removed.node, NodeLoad()).replicas - 1)
     return tuple(replicas) if len(replicas) == factor else ()
 
 
 def _least_useful(
-    replicas: list[ReplicaId], nodes: Mapping[ReplicaId, Candidate], loads: Mapping[NodeId, Load]
+    replicas: list[ReplicaId], nodes: Mapping[ReplicaId, Candidate], loads: Mapping[NodeId, NodeLoad]
 ) -> ReplicaId:
     racks = Counter(nodes[replica].failure_domain for replica in replicas)
 
     def rank(replica: ReplicaId) -> tuple[bool, int, bool, int]:
         node = nodes[replica]
-        return node.fenced, racks[node.failure_domain], replica != replicas[0], loads.get(replica.node, Load()).replicas
+        return (
+            node.fenced,
+            racks[node.failure_domain],
+            replica != replicas[0],
+            loads.get(replica.node, NodeLoad()).replicas,
+        )
 
     return max(replicas, key=rank)

@@ -53,7 +53,7 @@ class ShareGroupSet:
     def is_blank(self) -> bool:
         return not (self.exists or self.configs)
 
-    def deleted(self) -> ShareGroupSet:
+    def as_deleted(self) -> ShareGroupSet:
         return replace(self, exists=False, topics=(), idle_ms=0, deliveries=0)
 
 

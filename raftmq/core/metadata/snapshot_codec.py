@@ -247,8 +247,8 @@ def decode(stored: Iterable[tuple[bytes, bytes]]) -> tuple[MetadataImage, storag
         tables[Table(int.from_bytes(key[:1], "big"))].append((key[1:], value))
     if not tables[Table.HEADER]:
         raise ValueError("the stored metadata snapshot has no header")
-    head = _only(rows_pb2.MetadataHeaderRow, tables[Table.HEADER])
-    nodes = _only(rows_pb2.MetadataNodesRow, tables[Table.NODES])
+    head = _parse_single_row(rows_pb2.MetadataHeaderRow, tables[Table.HEADER])
+    nodes = _parse_single_row(rows_pb2.MetadataNodesRow, tables[Table.NODES])
     operations = _records(OperationRecord, rows_pb2.MetadataOperationRow, tables[Table.OPERATION])
     quotas = _records(ClientQuotaSet, storage_pb2.ClientQuotaSet, tables[Table.QUOTA])
     vhosts = _records(VirtualHostCreated, storage_pb2.VirtualHostCreated, tables[Table.VIRTUAL_HOST])
@@ -256,24 +256,26 @@ def decode(stored: Iterable[tuple[bytes, bytes]]) -> tuple[MetadataImage, storag
     share_groups = _records(ShareGroupSet, storage_pb2.ShareGroupSet, tables[Table.SHARE_GROUP])
     image = MetadataImage(
         **{name: getattr(head, name) for name in _COUNTERS},
-        nodes=_by(lambda node: node.id.node, (from_message(NodeRecord, node) for node in nodes.nodes)),
+        nodes=_index_by(lambda node: node.id.node, (from_message(NodeRecord, node) for node in nodes.nodes)),
         removed=frozenset(ReplicaId(NodeId(disk.node), StoreId(disk.store)) for disk in nodes.removed),
-        topics=_by(lambda topic: topic.name, _topics(tables[Table.TOPIC], tables[Table.PARTITION])),
-        operations=_by(lambda operation: operation.id, operations),
-        queue_groups=_by(lambda group: group.id, _queue_groups(tables[Table.QUEUE_GROUP])),
-        policies=_by(lambda policy: policy.key, _records(PolicySet, storage_pb2.PolicySet, tables[Table.POLICY])),
-        quotas=_by(lambda quota: quota.client_id, quotas),
-        exchanges=_by(lambda exchange: exchange.name, _exchanges(tables[Table.EXCHANGE], tables[Table.BINDING])),
-        virtual_hosts=_by(lambda vhost: VirtualHost(vhost.name).prefix, vhosts),
-        virtual_host_settings=_by(lambda vhost: VirtualHost(vhost.name).prefix, vhost_settings),
-        share_groups=_by(lambda group: group.name, share_groups),
-        users=_users(tables),
+        topics=_index_by(lambda topic: topic.name, _decode_topics(tables[Table.TOPIC], tables[Table.PARTITION])),
+        operations=_index_by(lambda operation: operation.id, operations),
+        queue_groups=_index_by(lambda group: group.id, _queue_groups(tables[Table.QUEUE_GROUP])),
+        policies=_index_by(lambda policy: policy.key, _records(PolicySet, storage_pb2.PolicySet, tables[Table.POLICY])),
+        quotas=_index_by(lambda quota: quota.client_id, quotas),
+        exchanges=_index_by(
+            lambda exchange: exchange.name, _decode_exchanges(tables[Table.EXCHANGE], tables[Table.BINDING])
+        ),
+        virtual_hosts=_index_by(lambda vhost: VirtualHost(vhost.name).prefix, vhosts),
+        virtual_host_settings=_index_by(lambda vhost: VirtualHost(vhost.name).prefix, vhost_settings),
+        share_groups=_index_by(lambda group: group.name, share_groups),
+        users=_decode_users(tables),
         rules=with_rules({}, list(_records(Rule, storage_pb2.AccessRule, tables[Table.RULE]))),
     )
-    return image.reindexed(), head.applied
+    return image.with_rebuilt_indexes(), head.applied
 
 
-def _only(message: type[Message], rows: _Rows) -> Any:
+def _parse_single_row(message: type[Message], rows: _Rows) -> Any:
     """Parse the only stored value of one type in a metadata snapshot as `message`, or return an empty message if there
     is none.
     """
@@ -285,7 +287,7 @@ def _records(cls: type[T], message: type[Message], rows: _Rows) -> Iterator[T]:
     return (from_message(cls, parse_strictly(message, value)) for _, value in rows)
 
 
-def _by(key: Callable[[T], Any], records: Iterable[T]) -> Mapping[Any, T]:
+def _index_by(key: Callable[[T], Any], records: Iterable[T]) -> Mapping[Any, T]:
     return SharedMap({key(record): record for record in records})
 
 
@@ -295,7 +297,7 @@ def _decode_settings(cls: type, value: bytes) -> Any:
     return schema.from_log(parse_strictly(message, value))
 
 
-def _topics(topic_rows: _Rows, partition_rows: _Rows) -> Iterator[TopicRecord]:
+def _decode_topics(topic_rows: _Rows, partition_rows: _Rows) -> Iterator[TopicRecord]:
     by_topic: dict[bytes, list[PartitionRecord]] = {key: [] for key, _ in topic_rows}
     for key, value in partition_rows:
         row = parse_strictly(rows_pb2.MetadataPartitionRow, value)
@@ -317,7 +319,7 @@ def _queue_groups(rows: _Rows) -> Iterator[QueueGroupRecord]:
         yield from_message(QueueGroupRecord, row, settings=settings, overridden=overridden)
 
 
-def _exchanges(exchange_rows: _Rows, binding_rows: _Rows) -> Iterator[ExchangeRecord]:
+def _decode_exchanges(exchange_rows: _Rows, binding_rows: _Rows) -> Iterator[ExchangeRecord]:
     positions: dict[bytes, dict[Binding, int]] = {name: {} for name, _ in exchange_rows}
     for key, value in binding_rows:
         name, _, position = key.partition(b"\0")
@@ -325,18 +327,20 @@ def _exchanges(exchange_rows: _Rows, binding_rows: _Rows) -> Iterator[ExchangeRe
         positions[name][binding] = int.from_bytes(position, "big")
     for name, value in exchange_rows:
         row = parse_strictly(rows_pb2.MetadataExchangeRow, value)
-        yield from_message(ExchangeRecord, row, bindings=Bindings.restored(positions[name], row.next_position))
+        yield from_message(ExchangeRecord, row, bindings=Bindings.from_snapshot(positions[name], row.next_position))
 
 
-def _users(tables: Mapping[Table, _Rows]) -> Users:
+def _decode_users(tables: Mapping[Table, _Rows]) -> Users:
     ended = {
         name.decode(): tuple(parse_strictly(rows_pb2.MetadataLogoutsRow, value).expires_s)
         for name, value in tables[Table.LOGOUTS]
     }
     return from_message(
         Users,
-        _only(rows_pb2.MetadataUsersRow, tables[Table.USERS]),
-        by_name=_by(lambda user: user.name, _records(UserSet, storage_pb2.UserSet, tables[Table.USER])),
-        keys=_by(lambda key: key.key_id, _records(AccessKeyMade, storage_pb2.AccessKeyMade, tables[Table.ACCESS_KEY])),
+        _parse_single_row(rows_pb2.MetadataUsersRow, tables[Table.USERS]),
+        by_name=_index_by(lambda user: user.name, _records(UserSet, storage_pb2.UserSet, tables[Table.USER])),
+        keys=_index_by(
+            lambda key: key.key_id, _records(AccessKeyMade, storage_pb2.AccessKeyMade, tables[Table.ACCESS_KEY])
+        ),
         ended=MappingProxyType(ended),
     )

@@ -16,7 +16,7 @@ from raftmq.core.metadata.feature_gates import METADATA_SNAPSHOTS
 from raftmq.core.metadata.image import MetadataImage
 from raftmq.core.raft.types import EntryKind
 from raftmq.core.records.log_entry import LogEntry
-from raftmq.core.records.state_machine import PoisonEntry, StateKind, StateMachine, poison
+from raftmq.core.records.state_machine import PoisonEntry, StateKind, StateMachine, poison_entry_error
 from raftmq.internal.v1 import storage_pb2
 
 
@@ -54,7 +54,7 @@ class MetadataMachine(StateMachine):
         then."""
         self._check_next(entry)
         if entry.kind is EntryKind.DATA:
-            raise poison(entry, "holds records, which are not allowed in the metadata log")
+            raise poison_entry_error(entry, "holds records, which are not allowed in the metadata log")
         happened: list[Event] = []
         if entry.kind is EntryKind.COMMAND:
             happened = self._replay(entry)
@@ -94,14 +94,16 @@ class MetadataMachine(StateMachine):
             for event in happened:
                 image = image.replay(event)
         except PoisonEntry as error:
-            raise poison(entry, f"cannot be replayed: {error}") from None
+            raise poison_entry_error(entry, f"cannot be replayed: {error}") from None
         if raft_start and not self.has_snapshots:
-            raise poison(
+            raise poison_entry_error(
                 entry, f"truncates the metadata log, which cluster version {self.image.cluster_version} does not allow"
             )
         if raft_start > entry.index:
-            raise poison(entry, f"truncates the metadata log up to entry {raft_start}, which is beyond its own index")
+            raise poison_entry_error(
+                entry, f"truncates the metadata log up to entry {raft_start}, which is beyond its own index"
+            )
         self.raft_start = max(self.raft_start, raft_start)
         if happened:
-            self.image = image.at(entry.index)
+            self.image = image.with_version(entry.index)
         return happened

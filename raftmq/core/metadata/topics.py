@@ -30,8 +30,15 @@ from raftmq.core.metadata.events import (
 )
 from raftmq.core.metadata.image import MetadataImage, TopicRecord
 from raftmq.core.metadata.min_in_sync import forget_other_request
-from raftmq.core.metadata.placement import Candidate, count_hosts, eligible, led_by, place, place_on
-from raftmq.core.metadata.queue_groups import find, first_groups
+from raftmq.core.metadata.placement import (
+    Candidate,
+    count_hosts,
+    eligible_nodes,
+    explicit_placement,
+    place_replicas,
+    with_preferred_leader,
+)
+from raftmq.core.metadata.queue_groups import create_initial_groups, find
 from raftmq.core.metadata.validation import check_name, check_range
 from raftmq.core.raft.membership import majority
 from raftmq.core.records.state_machine import TopicKind
@@ -123,7 +130,7 @@ def create_topic(
 ) -> list[Event]:
     """Create a topic with its work queues (queue groups), and choose the nodes for its replicas.
 
-    `unreachable` lists the nodes that seem to be down but are not fenced yet: see ``placement.eligible``.
+    `unreachable` lists the nodes that seem to be down but are not fenced yet: see ``placement.eligible_nodes``.
 
     Raises InvalidArgument, AlreadyExists, PreconditionFailed (more replicas than nodes, or more topics or partitions
     than the cluster may have) or NotEnoughReplicas (too few nodes are up for a majority of the replicas).
@@ -156,16 +163,18 @@ def create_topic(
         )
     _check_total(image, partitions, policy)
     if request.assignments:
-        placed = place_on(request.assignments, candidates, partitions, replicas)
+        placed = explicit_placement(request.assignments, candidates, partitions, replicas)
     else:
-        placed = place(eligible(candidates, replicas, unreachable), partitions, replicas, image.loads)
-        placed = led_by(request.leader, candidates, placed, image.loads)
-    created = TopicCreated(image.next_topic_id, request.name, replicas, _assigned(image, placed), settings)
+        placed = place_replicas(eligible_nodes(candidates, replicas, unreachable), partitions, replicas, image.loads)
+        placed = with_preferred_leader(request.leader, candidates, placed, image.loads)
+    created = TopicCreated(
+        image.next_topic_id, request.name, replicas, _partition_assignment_events(image, placed), settings
+    )
     mirrored = [MirrorSourceSet(created.topic_id, request.mirror_source)] if request.mirror_source else []
     if not request.queue_groups:
         return [created, *mirrored]
     # The groups come first, so that they treat all partitions as added, and read them from the first record.
-    return [*first_groups(image.replay(created), request.name, request.queue_groups), created, *mirrored]
+    return [*create_initial_groups(image.replay(created), request.name, request.queue_groups), created, *mirrored]
 
 
 def check_mirror_source(source: str) -> None:
@@ -186,12 +195,12 @@ def create_internal_topic(
         return []
     staying = _candidates(image)
     replicas = min(replicas, count_hosts(staying))
-    staying = eligible(staying, replicas)
+    staying = eligible_nodes(staying, replicas)
     # A few dozen names that differ only in a number hash to every second partition. So nodes are chosen for the even
     # partitions first, then for the odd ones: this spreads the partitions in use evenly over the nodes.
     in_turn = [*range(0, partitions, 2), *range(1, partitions, 2)]
-    placed = dict(zip(in_turn, place(staying, partitions, replicas, image.loads), strict=True))
-    assigned = _assigned(image, [placed[number] for number in range(partitions)])
+    placed = dict(zip(in_turn, place_replicas(staying, partitions, replicas, image.loads), strict=True))
+    assigned = _partition_assignment_events(image, [placed[number] for number in range(partitions)])
     settings = TopicSettings(min_in_sync_replicas=majority(replicas), max_batch_bytes=_INTERNAL_BATCH_BYTES)
     return [TopicCreated(image.next_topic_id, INTERNAL_TOPICS[kind], replicas, assigned, settings, kind=kind)]
 
@@ -203,7 +212,7 @@ def _candidates(image: MetadataImage) -> list[Candidate]:
     ]
 
 
-def _assigned(
+def _partition_assignment_events(
     image: MetadataImage, placed: Sequence[Sequence[ReplicaId]], first: int = 0
 ) -> tuple[PartitionAssigned, ...]:
     """Return the events that assign new partitions, numbered from `first` on."""
@@ -228,7 +237,7 @@ def alter_topic(
     Raises UnknownTopic, InvalidArgument, which names the field, UnexpectedVersion, and the errors of ``create_topic``
     about replicas and the number of partitions.
     """
-    topic = topic_of_users(image, request.name)
+    topic = alterable_topic(image, request.name)
     if request.expected_version not in (0, topic.version):
         raise UnexpectedVersion(
             f"topic {topic.name} is at version {topic.version}, but the request expected version "
@@ -283,11 +292,11 @@ def _add_partitions(
     check_range(wanted, 1, policy.partitions_max, "partitions")
     _check_total(image, wanted - present, policy)
     if assignments:
-        placed = place_on(assignments, _candidates(image), wanted - present, topic.replicas)
+        placed = explicit_placement(assignments, _candidates(image), wanted - present, topic.replicas)
     else:
-        nodes = eligible(_candidates(image), topic.replicas, unreachable)
-        placed = place(nodes, wanted - present, topic.replicas, image.loads)
-    return [PartitionsAdded(topic.topic_id, _assigned(image, placed, present), wall_ms)]
+        nodes = eligible_nodes(_candidates(image), topic.replicas, unreachable)
+        placed = place_replicas(nodes, wanted - present, topic.replicas, image.loads)
+    return [PartitionsAdded(topic.topic_id, _partition_assignment_events(image, placed, present), wall_ms)]
 
 
 def with_defaults(
@@ -348,10 +357,10 @@ def _check_tiering_change(topic: TopicRecord, settings: TopicSettings) -> None:
 
 def delete_topic(image: MetadataImage, name: str) -> list[Event]:
     """Delete a topic and its records. Raises UnknownTopic, or InvalidArgument if the name is reserved."""
-    return [TopicDeleted(topic_of_users(image, name).topic_id)]
+    return [TopicDeleted(alterable_topic(image, name).topic_id)]
 
 
-def topic_of_users(image: MetadataImage, name: str) -> TopicRecord:
+def alterable_topic(image: MetadataImage, name: str) -> TopicRecord:
     """Find a topic that users may alter. Raises InvalidArgument (the name is reserved) or UnknownTopic."""
     if is_own(name):
         raise InvalidArgument(f"{name[:50]} is reserved for raftmq's internal use", field="name")

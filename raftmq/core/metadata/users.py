@@ -218,7 +218,7 @@ def set_user(
         raise NotFound(f"there is no user {name} with a password", field="name")
     if not is_known and existing_user is not None:
         raise AlreadyExists(f"there is a user {name} already", field="name")
-    return _user_set(image, name, verifiers, secret)
+    return _set_user_events(image, name, verifiers, secret)
 
 
 def alter_verifiers(
@@ -243,10 +243,12 @@ def alter_verifiers(
         return [UserDeleted(name)]
     if set(after) == set(present):
         return []  # salts are random, so this is a retry of the same request
-    return _user_set(image, name, tuple(sorted(after, key=lambda verifier: verifier.mechanism)), secret)
+    return _set_user_events(image, name, tuple(sorted(after, key=lambda verifier: verifier.mechanism)), secret)
 
 
-def _user_set(image: MetadataImage, name: str, verifiers: tuple[Verifier, ...], secret: bytes) -> list[UserEvent]:
+def _set_user_events(
+    image: MetadataImage, name: str, verifiers: tuple[Verifier, ...], secret: bytes
+) -> list[UserEvent]:
     if name not in image.users.by_name and len(image.users.by_name) >= USERS_MAX:
         raise PreconditionFailed(
             f"the cluster has reached the limit of {USERS_MAX} users: delete some first", field="name"

@@ -22,7 +22,7 @@ GROUP = "a group"
 ValueT = TypeVar("ValueT")
 
 
-def fits(condition: bool, event: object) -> None:
+def require_consistent(condition: bool, event: object) -> None:
     """Raise PoisonEntry unless `condition`, which says that `event` is consistent with the metadata, is true.
 
     A committed event that contradicts this node's image was decided by a leader with another image, so this node must
@@ -32,9 +32,9 @@ def fits(condition: bool, event: object) -> None:
         raise PoisonEntry(f"the event contradicts the current cluster metadata: {event}")
 
 
-def present(value: ValueT | None, event: object) -> ValueT:
+def require_present(value: ValueT | None, event: object) -> ValueT:
     """Return the object that `event` refers to, or raise PoisonEntry if the lookup found none."""
-    fits(value is not None, event)
+    require_consistent(value is not None, event)
     return cast(ValueT, value)
 
 

@@ -66,6 +66,6 @@ def _revoke(rules: Rules, vhost: VirtualHost) -> list[RulesSet]:
     changed = tuple(
         Rule(*rule.key, deny=rule.deny if is_restricting(rule) else 0)
         for rule in listed
-        if rule.name != ANY_NAME and rule.reaches(vhost.prefix)
+        if rule.name != ANY_NAME and rule.applies_to_vhost(vhost.prefix)
     )
     return [RulesSet(changed)] if changed else []

@@ -75,10 +75,10 @@ def find(image: MetadataImage, name: str) -> VirtualHost | None:
 def of(image: MetadataImage, broker_name: str) -> VirtualHost:
     """Return the virtual host that a topic or an exchange belongs to, with its original, unescaped name."""
     record = image.virtual_hosts.get(prefix_of(broker_name))
-    return VirtualHost.containing(broker_name) if record is None else VirtualHost(record.name)
+    return VirtualHost.from_broker_name(broker_name) if record is None else VirtualHost(record.name)
 
 
-def listed(image: MetadataImage) -> list[VirtualHost]:
+def list_virtual_hosts(image: MetadataImage) -> list[VirtualHost]:
     """Return ``/`` and then the other virtual hosts, sorted by name."""
     return [DEFAULT_VHOST, *map(VirtualHost, sorted(record.name for record in image.virtual_hosts.values()))]
 

@@ -346,7 +346,7 @@ def _read(message: storage_pb2.PartitionCommand) -> PartitionCommand:
             return PageCommand()
         case "offload":
             return OffloadCommand(
-                from_message(RemoteSegment, message.offload.segment).checked(), message.offload.cluster_id
+                from_message(RemoteSegment, message.offload.segment).validate(), message.offload.cluster_id
             )
         case "evict":
             return from_message(EvictCommand, message.evict)

@@ -45,7 +45,7 @@ POINTS_MAX = 16
 """With this many points, a tombstone is retained about a tenth longer than necessary."""
 
 
-def accepted(
+def effective_command(
     present: CompactCommand | None, asked: CompactCommand, most: Offset, last: LogIndex
 ) -> CompactCommand | None:
     """Return the log compaction command that is in force after `asked` is applied. That is `asked` if its offsets are
@@ -64,7 +64,7 @@ def accepted(
     return asked
 
 
-def following(
+def next_command(
     present: CompactCommand | None, before: Offset, index: LogIndex, deletions_before: Offset, wall_ms: int
 ) -> CompactCommand:
     """Build the command that advances log compaction to the offset `before`. `present` is the compaction command in
@@ -80,7 +80,7 @@ def following(
     return CompactCommand(before, index, deletions_before, tuple(points))
 
 
-def old_deletions(target: CompactCommand, wall_ms: int, retention_ms: int, restored_ms: int = 0) -> Offset:
+def tombstone_horizon(target: CompactCommand, wall_ms: int, retention_ms: int, restored_ms: int = 0) -> Offset:
     """Return the offset before which log compaction may remove tombstones, because they have been readable for
     `retention_ms` as of `wall_ms`.
 

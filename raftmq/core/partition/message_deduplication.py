@@ -145,7 +145,9 @@ class MessageIdTable(_MessageIds):
 
     def original(self, message_id: str, log_tick: int) -> NamedBatch | None:
         batch = self.get(message_id)
-        return batch if batch is not None and self._counts(batch, log_tick) and not self.is_purged(batch) else None
+        return (
+            batch if batch is not None and self._is_in_window(batch, log_tick) and not self.is_purged(batch) else None
+        )
 
     def is_purged(self, batch: NamedBatch) -> bool:
         """Return whether this deduplication entry is for a single message that a queue purge removed, so that its
@@ -181,7 +183,7 @@ class MessageIdTable(_MessageIds):
         if self.pages.end:
             self.pages.forget(max(self.floor, self.total - self.window.count), log_tick - self.window.age_ms)
         gone: list[NamedBatch] = []
-        while self._order and not self._counts(self._order[0], log_tick):
+        while self._order and not self._is_in_window(self._order[0], log_tick):
             gone.append(self._pop())
         return gone
 
@@ -189,7 +191,7 @@ class MessageIdTable(_MessageIds):
         """Return whether `forget` would free memory at the time `log_tick`."""
         if self.pages:
             return self.pages.first_after(log_tick - self.window.age_ms) // PAGE_IDS > self.pages.first // PAGE_IDS
-        return bool(self._order) and not self._counts(self._order[0], log_tick)
+        return bool(self._order) and not self._is_in_window(self._order[0], log_tick)
 
     def set_window(self, window: Window, log_tick: int) -> None:
         """Change the window, after a call of `forget` with the same time."""
@@ -217,7 +219,7 @@ class MessageIdTable(_MessageIds):
             del self._batches[batch.message_id]
         return batch
 
-    def _counts(self, batch: NamedBatch, log_tick: int) -> bool:
+    def _is_in_window(self, batch: NamedBatch, log_tick: int) -> bool:
         window = self.window
         return batch.number >= self.total - window.count and log_tick - batch.log_tick < window.age_ms
 
@@ -236,7 +238,7 @@ class MessageIdOverlay(_MessageIds):
         self._noted: deque[tuple[LogIndex, NamedBatch | Window]] = deque()
         self._window: Window | None = None
         """The most recently proposed window."""
-        self._next = 0
+        self._next_number = 0
         """The number that follows the most recently proposed id."""
         self._floor = 0
         """Ids with a lower number expired under an earlier window, and stay forgotten."""
@@ -252,7 +254,7 @@ class MessageIdOverlay(_MessageIds):
 
     def original(self, message_id: str, log_tick: int) -> NamedBatch | None:
         batch = self._batches.get(message_id) or self._table.get(message_id)
-        is_known = batch is not None and self._counts(batch, log_tick) and not self._table.is_purged(batch)
+        is_known = batch is not None and self._is_in_window(batch, log_tick) and not self._table.is_purged(batch)
         return batch if is_known else None
 
     def note(self, batch: SentBatch, placement: LogPosition) -> None:
@@ -266,21 +268,21 @@ class MessageIdOverlay(_MessageIds):
     def _note_named(self, named: Sequence[NamedBatch], index: LogIndex) -> None:
         self._note(index, *named)
         self._batches.update((batch.message_id, batch) for batch in named)
-        self._next = named[-1].number + 1
+        self._next_number = named[-1].number + 1
 
     def note_window(self, window: Window, index: LogIndex, log_tick: int) -> None:
         """Record a proposed deduplication window. Widening the window does not bring back ids that have expired."""
         table = self._table
         before = self.window
         self._floor = max(self._floor, self._total - before.count, table.pages.first_after(log_tick - before.age_ms))
-        unpaged = takewhile(lambda batch: not self._counts(batch, log_tick), table)
+        unpaged = takewhile(lambda batch: not self._is_in_window(batch, log_tick), table)
         for batch in chain(unpaged, self._batches.values()):
-            if not self._counts(batch, log_tick):
+            if not self._is_in_window(batch, log_tick):
                 self._floor = max(self._floor, batch.number + 1)
         self._window = window
         self._note(index, window)
 
-    def applied(self, index: LogIndex) -> None:
+    def on_applied(self, index: LogIndex) -> None:
         """Drop the pending proposals up to log index `index`, because the message id table now includes them."""
         while self._noted and self._noted[0][0] <= index:
             _, noted = self._noted.popleft()
@@ -289,13 +291,13 @@ class MessageIdOverlay(_MessageIds):
 
     @property
     def _total(self) -> int:
-        return max(self._table.total, self._next)
+        return max(self._table.total, self._next_number)
 
     def _note(self, index: LogIndex, *noted: NamedBatch | Window) -> None:
         assert not self._noted or self._noted[-1][0] < index, "entries are noted in log order"
         self._noted.extend((index, batch) for batch in noted)
 
-    def _counts(self, batch: NamedBatch, log_tick: int) -> bool:
+    def _is_in_window(self, batch: NamedBatch, log_tick: int) -> bool:
         window = self.window
         first = max(self._floor, self._total - window.count)
         return batch.number >= first and log_tick - batch.log_tick < window.age_ms
@@ -364,6 +366,6 @@ class Overlay:
     def note_window(self, window: Window, index: LogIndex, log_tick: int) -> None:
         self._message_ids.note_window(window, index, log_tick)
 
-    def applied(self, index: LogIndex) -> None:
-        self._producers.applied(index)
-        self._message_ids.applied(index)
+    def on_applied(self, index: LogIndex) -> None:
+        self._producers.on_applied(index)
+        self._message_ids.on_applied(index)

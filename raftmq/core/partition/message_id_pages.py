@@ -134,13 +134,13 @@ class IdPages:
         for number in self._index.pages(digest):
             if number < self.first // PAGE_IDS:
                 break
-            row = self._parsed(number - self.first // PAGE_IDS)
+            row = self._parse_page(number - self.first // PAGE_IDS)
             digests = row.digests
             at = digests.rfind(digest)
             while at > 0 and at % _DIGEST:
                 at = digests.rfind(digest, 0, at + _DIGEST - 1)
             if at >= 0:
-                return row.first_number + at // _DIGEST, _placed(row, at // _DIGEST)
+                return row.first_number + at // _DIGEST, _placement_at(row, at // _DIGEST)
         return None
 
     def first_after(self, log_tick: int) -> int:
@@ -148,7 +148,7 @@ class IdPages:
         at = self._pages_until(log_tick)
         if at == len(self._pages):
             return self.end
-        row = self._parsed(at)
+        row = self._parse_page(at)
         return row.first_number + bisect_left(row.log_ticks, log_tick + 1 - row.first.log_tick)
 
     def append(self, batches: Sequence[NamedBatch]) -> None:
@@ -189,7 +189,7 @@ class IdPages:
 
     def take_ranges(self) -> list[KeyRange]:
         """Return the keys of dropped pages as one range if there are many. `take_rows` then leaves them out."""
-        gone = self._gone()
+        gone = self._removed_page_numbers()
         if len(gone) < _RANGE_PAGES_MIN:
             return []
         self._stored = range(gone.stop, self._stored.stop)
@@ -199,7 +199,7 @@ class IdPages:
         """Return the rows of the pages that were dropped or added since the last call."""
         if not (self._pages or self._stored):
             return []
-        gone = [(StateKind.MESSAGE_ID_PAGE, _KEY.pack(number), None) for number in self._gone()]
+        gone = [(StateKind.MESSAGE_ID_PAGE, _KEY.pack(number), None) for number in self._removed_page_numbers()]
         new = self.rows(self._stored.stop)
         self._stored = self._numbers
         return [*gone, *new]
@@ -237,7 +237,7 @@ class IdPages:
         self._pages.append(_Page(value, row.first.log_tick + row.log_ticks[-1]))
         self.end += count
 
-    def _gone(self) -> range:
+    def _removed_page_numbers(self) -> range:
         stored = self._stored
         return range(stored.start, min(stored.stop, self._numbers.start)) if self._pages else stored
 
@@ -245,7 +245,7 @@ class IdPages:
         """Return the number of pages whose ids were all remembered by `log_tick`."""
         return bisect_left(self._pages, log_tick + 1, key=lambda page: page.last_tick)
 
-    def _parsed(self, position: int) -> storage_pb2.MessageIdPageRow:
+    def _parse_page(self, position: int) -> storage_pb2.MessageIdPageRow:
         return storage_pb2.MessageIdPageRow.FromString(self._pages[position].row)
 
 
@@ -257,7 +257,7 @@ def _deltas(values: Sequence[int]) -> Iterator[int]:
     return map(sub, values, repeat(values[0]))
 
 
-def _placed(row: storage_pb2.MessageIdPageRow, at: int) -> Placed:
+def _placement_at(row: storage_pb2.MessageIdPageRow, at: int) -> Placed:
     first = row.first
     return (
         row.counts[at],

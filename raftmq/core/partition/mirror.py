@@ -46,10 +46,10 @@ class MirrorState:
     is_demoted: bool = False
     """Whether the partition rejects the records of all writers but a mirror."""
 
-    def fenced(self, epoch: int) -> MirrorState:
+    def as_fenced(self, epoch: int) -> MirrorState:
         return self if epoch < self.epoch else replace(self, is_fenced=True, epoch=epoch, is_demoted=False)
 
-    def demoted(self, epoch: int, end_offset: Offset) -> MirrorState:
+    def as_demoted(self, epoch: int, end_offset: Offset) -> MirrorState:
         """Return the state after a demotion of a partition that ends at `end_offset`."""
         if (epoch, False) < (self.epoch, self.is_fenced):
             return self

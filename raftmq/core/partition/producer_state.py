@@ -257,14 +257,14 @@ def decide(state: ProducerState | None, batch: SentBatch) -> Decision:
         return APPEND
     else:
         # A lower sequence proves nothing here: it may precede the point at which the producer resumed.
-        remembered, _ = _of_epoch(state, batch.producer_epoch)
+        remembered, _ = _state_in_epoch(state, batch.producer_epoch)
         is_repeated = any(earlier.first_sequence == batch.first_sequence for earlier in remembered)
     if not is_repeated:
         raise OutOfOrderSequence(
             f"expected sequence {expected} from producer {batch.producer_id}, but got {batch.first_sequence}",
             metadata={"expected_sequence": str(expected)},
         )
-    return _duplicate(state, batch)
+    return _find_duplicate(state, batch)
 
 
 def _check_epoch_and_transaction(state: ProducerState, batch: SentBatch, producer_id: ProducerId) -> None:
@@ -282,10 +282,10 @@ def _check_epoch_and_transaction(state: ProducerState, batch: SentBatch, produce
             field="batch.header.flags",
         )
     if batch.producer_epoch > state.epoch:
-        raise _not_ended(producer_id)
+        raise _transaction_open_error(producer_id)
 
 
-def _not_ended(producer_id: ProducerId) -> NotReady:
+def _transaction_open_error(producer_id: ProducerId) -> NotReady:
     return NotReady(
         f"the previous transaction of producer {producer_id} has not ended in this partition yet", retry_after_ms=5
     )
@@ -293,7 +293,7 @@ def _not_ended(producer_id: ProducerId) -> NotReady:
 
 def advance(state: ProducerState | None, batch: SentBatch, placement: LogPosition) -> ProducerState:
     """Return the producer's state after an idempotent or transactional `batch` is appended."""
-    before, last_end = _of_epoch(state, batch.producer_epoch)
+    before, last_end = _state_in_epoch(state, batch.producer_epoch)
     transaction = None if state is None else state.transaction
     if batch.transaction and (transaction is None or transaction.first_offset is None):
         transaction = OpenTransaction(placement.base_offset)
@@ -306,14 +306,14 @@ def advance(state: ProducerState | None, batch: SentBatch, placement: LogPositio
     return ProducerState(batch.producer_epoch, placement.log_tick, before, transaction, last_end)
 
 
-def _of_epoch(state: ProducerState | None, epoch: int) -> tuple[tuple[BatchMetadata, ...], int]:
+def _state_in_epoch(state: ProducerState | None, epoch: int) -> tuple[tuple[BatchMetadata, ...], int]:
     """Return the producer's recent batches and the number of its last transaction marker. Both are reset if the
     producer's epoch is not `epoch`.
     """
     return ((), 0) if state is None or state.epoch != epoch else (state.batches, state.last_end)
 
 
-def joined(state: ProducerState | None, producer_id: ProducerId, epoch: int, log_tick: int) -> ProducerState:
+def state_after_join(state: ProducerState | None, producer_id: ProducerId, epoch: int, log_tick: int) -> ProducerState:
     """Return the producer's state after it acknowledges queue messages in a transaction, which opens the transaction.
 
     Raises FencedProducer, or NotReady while the marker of the previous transaction has yet to arrive.
@@ -325,18 +325,18 @@ def joined(state: ProducerState | None, producer_id: ProducerId, epoch: int, log
         )
     if state is None or epoch > state.epoch:
         if state is not None and state.transaction is not None:
-            raise _not_ended(producer_id)
+            raise _transaction_open_error(producer_id)
         return ProducerState(epoch, log_tick, (), OpenTransaction(None))
     return ProducerState(epoch, log_tick, state.batches, state.transaction or OpenTransaction(None), state.last_end)
 
 
-def ended(state: ProducerState | None, epoch: int, log_tick: int, number: int = 0) -> ProducerState:
+def state_after_end(state: ProducerState | None, epoch: int, log_tick: int, number: int = 0) -> ProducerState:
     """Return the producer's state after its transaction commits or aborts. `epoch` is its epoch from then on."""
-    batches, last_end = _of_epoch(state, epoch)
+    batches, last_end = _state_in_epoch(state, epoch)
     return ProducerState(epoch, log_tick, batches, None, number or last_end)
 
 
-def knows_end(state: ProducerState | None, epoch: int, *, is_new_epoch: bool = False, number: int = 0) -> bool:
+def has_applied_marker(state: ProducerState | None, epoch: int, *, is_new_epoch: bool = False, number: int = 0) -> bool:
     """Return whether the partition has already applied the transaction marker that moves the producer to `epoch`.
 
     If the producer is in that epoch and has no open transaction, there is nothing to end. If it is in an older epoch,
@@ -354,17 +354,17 @@ def knows_end(state: ProducerState | None, epoch: int, *, is_new_epoch: bool = F
 
 
 def needs_marker(state: ProducerState | None, epoch: int, *, is_new_epoch: bool, number: int, is_demoted: bool) -> bool:
-    """Return whether the partition must append a transaction marker, which is described as for `knows_end`.
+    """Return whether the partition must append a transaction marker, which is described as for `has_applied_marker`.
 
     A demoted partition appends one only for an open transaction. It accepts no more batches of any other, and the
     marker would take an offset that belongs to the mirror's source.
     """
     if is_demoted and (state is None or state.transaction is None):
         return False
-    return not knows_end(state, epoch, is_new_epoch=is_new_epoch, number=number)
+    return not has_applied_marker(state, epoch, is_new_epoch=is_new_epoch, number=number)
 
 
-def _duplicate(state: ProducerState, batch: SentBatch) -> Duplicate:
+def _find_duplicate(state: ProducerState, batch: SentBatch) -> Duplicate:
     """Find the original of a batch whose sequence was used before. Raises InvalidArgument if the two differ."""
     where = "batch.header.first_sequence"
     for earlier in reversed(state.batches):
@@ -458,7 +458,7 @@ class ProducerTable:
         packed = ((producer_id, ProducerState.decode(row)) for producer_id, row in self._packed.items())
         return merge(packed, self._states.items(), key=lambda item: item[1].log_tick)
 
-    def following(self, after: int, most: int) -> list[tuple[ProducerId, ProducerState]]:
+    def producers_after(self, after: int, most: int) -> list[tuple[ProducerId, ProducerState]]:
         """Return up to `most` producers with an id above `after`, in order of id."""
         listed = self._listed or sorted(chain(self._packed, self._states))
         later = groupby(map(listed.__getitem__, range(bisect_right(listed, after), len(listed))))
@@ -482,7 +482,7 @@ class ProducerTable:
 
     def get(self, producer_id: ProducerId, log_tick: int) -> ProducerState | None:
         """Return the producer's state, or None if it is unknown or has expired by the time `log_tick`."""
-        state = self._states.get(producer_id) or self.stored(producer_id)
+        state = self._states.get(producer_id) or self.get_including_expired(producer_id)
         return None if state is None or self.is_expired(state, log_tick) else state
 
     def decide(self, batch: SentBatch, log_tick: int) -> Decision:
@@ -500,7 +500,7 @@ class ProducerTable:
             self._remove(producer_id)
         self._states[producer_id] = state
 
-    def stored(self, producer_id: ProducerId) -> ProducerState | None:
+    def get_including_expired(self, producer_id: ProducerId) -> ProducerState | None:
         """Return the producer's state, even if it has expired and awaits its removal."""
         row = self._packed.get(producer_id)
         return self._states.get(producer_id) if row is None else _unpacked(row)
@@ -567,7 +567,7 @@ class ProducerOverlay:
     - Call ``decide`` only while leading, and only after all entries of earlier terms are applied to `table`.
     - Call ``note`` for every proposed batch, in log order. Use the same log tick for the decision, the note and the
       entry, because a producer may expire between two ticks.
-    - Call ``applied`` after an entry has been applied to the table.
+    - Call ``on_applied`` after an entry has been applied to the table.
     - Create a new overlay for each term as leader, because uncommitted entries may be overwritten when it ends.
     """
 
@@ -599,14 +599,14 @@ class ProducerOverlay:
     def note_joined(self, producer_id: ProducerId, epoch: int, index: LogIndex, log_tick: int) -> None:
         """Record that the proposed entry `index` acknowledges queue messages in the producer's transaction.
 
-        ``joined`` must have allowed that.
+        ``state_after_join`` must have allowed that.
         """
-        state = joined(self.get(producer_id, log_tick), producer_id, epoch, log_tick)
+        state = state_after_join(self.get(producer_id, log_tick), producer_id, epoch, log_tick)
         self._note(producer_id, state, index, shared=True)
 
     def note_end(self, producer_id: ProducerId, epoch: int, index: LogIndex, log_tick: int, number: int = 0) -> None:
         """Record that the producer's transaction marker was proposed as entry `index`."""
-        self._note(producer_id, ended(self.get(producer_id, log_tick), epoch, log_tick, number), index)
+        self._note(producer_id, state_after_end(self.get(producer_id, log_tick), epoch, log_tick, number), index)
 
     def _note(self, producer_id: ProducerId, state: ProducerState, index: LogIndex, *, shared: bool = False) -> None:
         """Record a producer's state after the proposed entry `index`. Set `shared` if that entry can also change the
@@ -616,7 +616,7 @@ class ProducerOverlay:
         self._states[producer_id] = index, state
         self._noted.append((index, producer_id))
 
-    def applied(self, index: LogIndex) -> None:
+    def on_applied(self, index: LogIndex) -> None:
         """Drop the pending proposals up to log index `index`, because the producer table now includes them."""
         while self._noted and self._noted[0][0] <= index:
             _, producer_id = self._noted.popleft()

@@ -22,7 +22,7 @@ from raftmq.common.ids import LogIndex, Offset, ProducerId, WallMs
 from raftmq.common.protobuf_conversion import from_message, to_fields
 from raftmq.core.partition import commands, producer_state
 from raftmq.core.partition.commands import CompactCommand, checked_compact_command
-from raftmq.core.partition.compaction import accepted
+from raftmq.core.partition.compaction import effective_command
 from raftmq.core.partition.message_deduplication import DEFAULT_WINDOW, MessageIdTable, Window
 from raftmq.core.partition.message_id_pages import PAGE_IDS
 from raftmq.core.partition.mirror import NO_MIRROR, MirrorState
@@ -33,16 +33,16 @@ from raftmq.core.partition.producer_state import (
     LogPosition,
     ProducerTable,
     advance,
-    ended,
-    joined,
-    knows_end,
+    has_applied_marker,
+    state_after_end,
+    state_after_join,
 )
 from raftmq.core.partition.queues.command_codec import read_settles
 from raftmq.core.partition.queues.commands import QueueAnswer, QueueCommand, Reserve, Retime, Seek, Settle, Sought
 from raftmq.core.partition.queues.delivery_state import Now
 from raftmq.core.partition.queues.held_records import held_key
 from raftmq.core.partition.queues.state_machine import Bounds, Queues
-from raftmq.core.partition.transactions import Aborted, Transactions
+from raftmq.core.partition.transactions import AbortedTransaction, Transactions
 from raftmq.core.raft.types import EntryKind
 from raftmq.core.records.batch import (
     BATCH_VERSION,
@@ -61,7 +61,7 @@ from raftmq.core.records.deduplication_ids import read_record_ids
 from raftmq.core.records.log_entry import LogEntry
 from raftmq.core.records.manifest import Manifest, RemoteSegment
 from raftmq.core.records.mirrored_batch import fits_entry
-from raftmq.core.records.state_machine import KeyRange, PoisonEntry, StateKind, StateMachine, poison
+from raftmq.core.records.state_machine import KeyRange, PoisonEntry, StateKind, StateMachine, poison_entry_error
 from raftmq.errors import RaftmqError
 from raftmq.internal.v1 import storage_pb2
 from raftmq.v1 import types_pb2
@@ -138,7 +138,7 @@ class PartitionMachine(StateMachine):
         self._dirty: set[ProducerId] = set()
         self._dirty_ids: dict[int, NamedBatch | None] = {}
         """Changed message ids by number. None marks an id that was forgotten."""
-        self._dirty_aborted: dict[Offset, Aborted | None] = {}
+        self._dirty_aborted: dict[Offset, AbortedTransaction | None] = {}
         """Changed aborted transactions by marker offset. None marks one that was forgotten."""
         self._taken_index = LogIndex(0)
 
@@ -147,7 +147,7 @@ class PartitionMachine(StateMachine):
         return self.transactions.last_stable(self.next_offset)
 
     @property
-    def whole_from(self) -> Offset:
+    def uncompacted_from(self) -> Offset:
         """The offset from which the log is not compacted. Among queue groups, only share groups read before it."""
         return (
             self.log_start_offset
@@ -156,16 +156,16 @@ class PartitionMachine(StateMachine):
         )
 
     @property
-    def offloaded(self) -> Manifest | None:
+    def offloaded_manifest(self) -> Manifest | None:
         return self.manifest if self.manifest.next_index else None
 
     def _note_start(self) -> None:
-        self.queues.log_start, self.queues.whole_from = self.log_start_offset, self.whole_from
+        self.queues.log_start, self.queues.whole_from = self.log_start_offset, self.uncompacted_from
 
     @property
     def memory_bytes(self) -> int:
         """An estimate of the memory that the state takes."""
-        parts = self.producers, self.message_ids, self.queues, self.transactions.aborted, self.manifest
+        parts = self.producers, self.message_ids, self.queues, self.transactions.aborted_history, self.manifest
         return sum(part.memory_bytes for part in parts)
 
     def needs_paging(self, at_least: int = PAGE_IDS) -> bool:
@@ -186,7 +186,7 @@ class PartitionMachine(StateMachine):
         """
         self._forget_aborted(offset)
 
-    def loaded_from(self, kind: StateKind) -> bytes:
+    def first_key_to_load(self, kind: StateKind) -> bytes:
         return held_key(self.queues.paged_below) if kind is StateKind.QUEUE_HELD else b""
 
     def _load(self, rows: Iterable[tuple[StateKind, bytes, bytes]]) -> None:
@@ -207,7 +207,7 @@ class PartitionMachine(StateMachine):
             elif kind is StateKind.MIRROR_COMPARISON:
                 self.comparison = self._taken_comparison = value
             elif kind is StateKind.ABORTED:
-                self.transactions.load_aborted(Aborted.decode(_OFFSET_KEY.unpack(key)[0], value))
+                self.transactions.load_aborted(AbortedTransaction.decode(_OFFSET_KEY.unpack(key)[0], value))
             else:
                 assert (kind, key) == (StateKind.APPLIED, APPLIED_KEY), f"no row of a partition: {kind!r} {key!r}"
                 self._restore_applied(storage_pb2.AppliedRow.FromString(value))
@@ -226,7 +226,7 @@ class PartitionMachine(StateMachine):
         self._check_next(entry)
         self._check(entry)
         while self.is_busy:
-            self.work()
+            self.run_deferred_work()
         answers: tuple[QueueAnswer, ...] = ()
         match entry.kind:
             case EntryKind.DATA:
@@ -234,7 +234,7 @@ class PartitionMachine(StateMachine):
             case EntryKind.COMMAND:
                 answers = self._apply_command(entry)
             case EntryKind.NOOP | EntryKind.MEMBERSHIP:
-                self.queues.pass_time(Now(entry.log_tick, entry.wall_ms))
+                self.queues.advance_time(Now(entry.log_tick, entry.wall_ms))
         # Nothing below can fail.
         if entry.log_tick >= self.producers.due_tick:
             self._dirty.update(self.producers.expire(entry.log_tick, self.is_paged))
@@ -246,7 +246,7 @@ class PartitionMachine(StateMachine):
         self.wall_ms = WallMs(entry.wall_ms)
         return answers
 
-    def work(self) -> None:
+    def run_deferred_work(self) -> None:
         self.is_busy = self.queues.reindex_slice()
 
     def take_ranges(self) -> list[KeyRange]:
@@ -261,7 +261,7 @@ class PartitionMachine(StateMachine):
         self._taken_index = self.applied_index
         rows: list[StateRow] = [self._applied_row()]
         for producer_id in sorted(self._dirty):
-            state = self.producers.stored(producer_id)
+            state = self.producers.get_including_expired(producer_id)
             key = _PRODUCER_KEY.pack(producer_id)
             rows.append((StateKind.PRODUCER, key, None if state is None else state.encode()))
         self._dirty.clear()
@@ -350,11 +350,11 @@ class PartitionMachine(StateMachine):
     def _check(self, entry: LogEntry) -> None:
         """Check the invariants that hold for every entry from a correct leader."""
         if entry.base_offset != self.next_offset:
-            raise poison(
+            raise poison_entry_error(
                 entry, f"begins at offset {entry.base_offset}, but the partition's next offset is {self.next_offset}"
             )
         if (entry.count > 0) != (entry.kind is EntryKind.DATA):
-            raise poison(
+            raise poison_entry_error(
                 entry,
                 f"is a {entry.kind.name} entry with {entry.count} records, but DATA entries must have records and "
                 "others must not",
@@ -374,7 +374,7 @@ class PartitionMachine(StateMachine):
         now = Now(entry.log_tick, entry.wall_ms)
         if batch.flags & FLAG_CONTROL:
             self._end_transaction(batch, entry)
-            self.queues.pass_time(now)
+            self.queues.advance_time(now)
             self.queues.end_transaction(batch.transaction, now, commit=bool(batch.flags & FLAG_COMMIT))
             return ()
         settles = self._check_settlements(entry) if entry.version == VERDICTS_VERSION else ()
@@ -385,8 +385,8 @@ class PartitionMachine(StateMachine):
         if batch.priority:
             self.prioritized_below = entry.next_offset
         if settles:
-            return self.queues.apply(QueueCommand(settles), now, Bounds(self.whole_from, self.next_offset))
-        self.queues.pass_time(now)
+            return self.queues.apply(QueueCommand(settles), now, Bounds(self.uncompacted_from, self.next_offset))
+        self.queues.advance_time(now)
         return ()
 
     def _apply_mirrored(self, entry: LogEntry) -> None:
@@ -396,11 +396,15 @@ class PartitionMachine(StateMachine):
         try:
             header = types_pb2.BatchHeader.FromString(entry.inline)
         except DecodeError:
-            raise poison(entry, _UNREADABLE_HEADER) from None
+            raise poison_entry_error(entry, _UNREADABLE_HEADER) from None
         if header.crc32c != entry.payload_crc or not fits_entry(header, entry.version, entry.count):
-            raise poison(entry, f"covers {entry.count} offsets, which does not match the header of its mirrored batch")
+            raise poison_entry_error(
+                entry, f"covers {entry.count} offsets, which does not match the header of its mirrored batch"
+            )
         if not self.mirror.accepts(entry.base_offset):
-            raise poison(entry, f"holds a mirrored batch that the leader should have rejected: {self.mirror}")
+            raise poison_entry_error(
+                entry, f"holds a mirrored batch that the leader should have rejected: {self.mirror}"
+            )
         self.mirror = replace(
             self.mirror,
             end_offset=entry.next_offset,
@@ -411,7 +415,7 @@ class PartitionMachine(StateMachine):
             self.transactions.skip_from(entry.base_offset)
         if header.priority:
             self.prioritized_below = entry.next_offset
-        self.queues.pass_time(Now(entry.log_tick, entry.wall_ms))
+        self.queues.advance_time(Now(entry.log_tick, entry.wall_ms))
 
     def _check_settlements(self, entry: LogEntry) -> tuple[Settle, ...]:
         """Decode and validate the queue acknowledgements and rejections that are stored with a record batch. Raises
@@ -420,10 +424,12 @@ class PartitionMachine(StateMachine):
         try:
             settles = read_settles(entry.inline)
         except ValueError as error:
-            raise poison(entry, f"holds {error}") from None
-        objection = self.queues.objection(settles, entry.log_tick)
+            raise poison_entry_error(entry, f"holds {error}") from None
+        objection = self.queues.settlement_problem(settles, entry.log_tick)
         if objection:
-            raise poison(entry, f"holds an invalid acknowledgement or rejection of queue messages: {objection}")
+            raise poison_entry_error(
+                entry, f"holds an invalid acknowledgement or rejection of queue messages: {objection}"
+            )
         return settles
 
     def _remember(self, batch: _Batch, entry: LogEntry) -> None:
@@ -436,11 +442,13 @@ class PartitionMachine(StateMachine):
             original = self.message_ids.find(batch, entry.log_tick) if batch.message_id else None
             decision = producer_state.decide(state, batch)
         except RaftmqError as error:
-            raise poison(
+            raise poison_entry_error(
                 entry, f"holds a batch that the leader should have rejected: {error.reason}: {error.message}"
             ) from error
         if decision is not APPEND or original is not None:
-            raise poison(entry, f"holds a duplicate batch that the leader should not have appended: {batch}")
+            raise poison_entry_error(
+                entry, f"holds a duplicate batch that the leader should not have appended: {batch}"
+            )
         placement = _placement(entry)
         if batch.message_id:
             self._forget_ids(entry.log_tick)
@@ -451,7 +459,7 @@ class PartitionMachine(StateMachine):
             self.producers.put(producer_id, advance(state, batch, placement))
             self._dirty.add(producer_id)
         if batch.transaction:
-            self.transactions.wrote(batch.transaction, entry.base_offset)
+            self.transactions.note_batch(batch.transaction, entry.base_offset)
 
     def _remember_records(self, batch: _Batch, entry: LogEntry) -> None:
         """Record the per-record ids of a batch for deduplication, after verifying that the leader left out
@@ -460,15 +468,15 @@ class PartitionMachine(StateMachine):
         try:
             ids = read_record_ids(entry.inline, entry.count)
         except ValueError as error:
-            raise poison(entry, f"holds {error}") from None
+            raise poison_entry_error(entry, f"holds {error}") from None
         if batch.producer_id or batch.message_id:
-            raise poison(
+            raise poison_entry_error(
                 entry,
                 f"has per-record deduplication ids, so it must not also have a producer id or message id: {batch}",
             )
         for record_id in ids:
             if self.message_ids.original(record_id, entry.log_tick) is not None:
-                raise poison(
+                raise poison_entry_error(
                     entry, f"holds a duplicate record with id {record_id!r}, which the leader should have left out"
                 )
         self._forget_ids(entry.log_tick)
@@ -493,25 +501,25 @@ class PartitionMachine(StateMachine):
         epoch = marker.producer_epoch
         number = marker.first_sequence
         state = self.producers.get(producer_id, entry.log_tick)
-        if knows_end(state, epoch, number=number):
-            raise poison(
+        if has_applied_marker(state, epoch, number=number):
+            raise poison_entry_error(
                 entry,
                 f"ends a transaction of producer {producer_id} that has already ended (the marker has epoch {epoch})",
             )
-        self.producers.put(producer_id, ended(state, epoch, entry.log_tick, number))
+        self.producers.put(producer_id, state_after_end(state, epoch, entry.log_tick, number))
         self._dirty.add(producer_id)
         aborted = self.transactions.end(producer_id, entry.base_offset, commit=bool(marker.flags & FLAG_COMMIT))
         if aborted is not None:
             self._dirty_aborted[aborted.marker] = aborted
 
-    def _joins(self, log_tick: int, op: Reserve) -> bool:
+    def _join_transaction(self, log_tick: int, op: Reserve) -> bool:
         """Open the producer's transaction in this partition, so that queue messages can be acknowledged in it.
 
         Return False if the transaction has ended, or if the previous one has not.
         """
         state = self.producers.get(op.producer_id, log_tick)
         try:
-            state = joined(state, op.producer_id, op.producer_epoch, log_tick)
+            state = state_after_join(state, op.producer_id, op.producer_epoch, log_tick)
         except RaftmqError:
             return False
         self.producers.put(op.producer_id, state)
@@ -527,19 +535,19 @@ class PartitionMachine(StateMachine):
         try:
             command = commands.decode(entry.inline, entry.version)
         except PoisonEntry as error:
-            raise poison(entry, f"holds {error}") from None
+            raise poison_entry_error(entry, f"holds {error}") from None
         now = Now(entry.log_tick, entry.wall_ms)
         if isinstance(command, QueueCommand):
-            bounds = Bounds(self.whole_from, self.next_offset)
-            answers = self.queues.apply(command, now, bounds, partial(self._joins, entry.log_tick))
-            self.work()
+            bounds = Bounds(self.uncompacted_from, self.next_offset)
+            answers = self.queues.apply(command, now, bounds, partial(self._join_transaction, entry.log_tick))
+            self.run_deferred_work()
             for op, answer in zip(command.ops, answers, strict=True):
                 if isinstance(op, Seek) and op.forgets_ids and isinstance(answer, Sought):
                     self.message_ids.purged_below = max(self.message_ids.purged_below, answer.offset)
                 elif isinstance(op, Retime) and len(op.offsets) >= RETIMED_MANY:
                     self.is_busy = True
             return answers
-        self.queues.pass_time(now)
+        self.queues.advance_time(now)
         match command:
             case commands.TickCommand():
                 pass
@@ -552,16 +560,16 @@ class PartitionMachine(StateMachine):
             case commands.PageCommand():
                 self.is_paged = self.is_busy = True
                 self._page_ids(ID_PAGES_MAX)
-                self.queues.page()
+                self.queues.page_out()
             case commands.FenceMirrorCommand(epoch):
-                self.mirror = self.mirror.fenced(epoch)
+                self.mirror = self.mirror.as_fenced(epoch)
             case commands.DemoteCommand(epoch):
-                self.mirror = self.mirror.demoted(epoch, self.next_offset)
+                self.mirror = self.mirror.as_demoted(epoch, self.next_offset)
                 self.comparison = b""
             case commands.ComparisonCommand(comparison):
                 self.comparison = comparison
             case CompactCommand() if not self.manifest.next_index:
-                self.compaction_target = accepted(
+                self.compaction_target = effective_command(
                     self.compaction_target, command, self.compactable_before(), entry.index
                 )
                 self._note_start()
@@ -588,18 +596,20 @@ class PartitionMachine(StateMachine):
     def compactable_before(self) -> Offset:
         """Return the highest offset up to which the log may be compacted."""
         stable = self.last_stable_offset
-        return self.queues.bound(min(stable, self.queues.done_below())) if self.queues else stable
+        return self.queues.deletable_below(min(stable, self.queues.done_below())) if self.queues else stable
 
     def trim_step(self, wanted: Offset) -> Offset:
         """Return how far one trim should go towards the offset `wanted`, so that applying it takes little time."""
-        return min(self.queues.trim_step(wanted, TRIMMED_MAX), self.transactions.aborted.step(wanted, TRIMMED_MAX))
+        return min(
+            self.queues.trim_step(wanted, TRIMMED_MAX), self.transactions.aborted_history.step_end(wanted, TRIMMED_MAX)
+        )
 
     def trim_steps(self, first: Offset, wanted: Offset) -> list[Offset]:
         """Return where to stop on the way from `first` to `wanted`, for trims that are all proposed at once."""
         if wanted - first <= TRIMMED_MAX:
             return []
         steps = self.queues.trim_steps(first, wanted, TRIMMED_MAX)
-        return sorted(map(Offset, steps.union(self.transactions.aborted.steps(first, wanted, TRIMMED_MAX))))
+        return sorted(map(Offset, steps.union(self.transactions.aborted_history.step_ends(first, wanted, TRIMMED_MAX))))
 
     def _trim(self, offset: Offset, index: LogIndex, now: Now, *, makes_room: bool) -> None:
         """Remove old records by advancing the log start towards `offset`. It never passes the end of the committed log,
@@ -629,25 +639,27 @@ def _placement(entry: LogEntry) -> LogPosition:
 
 def _read_batch(entry: LogEntry) -> _Batch:
     if not BATCH_VERSION <= entry.version <= RECORD_IDS_VERSION:
-        raise poison(
+        raise poison_entry_error(
             entry, f"holds a batch of version {entry.version}, but this node supports only up to {MIRRORED_VERSION}"
         )
     try:
         header = types_pb2.BatchHeader.FromString(entry.inline)
     except DecodeError:
-        raise poison(entry, _UNREADABLE_HEADER) from None
+        raise poison_entry_error(entry, _UNREADABLE_HEADER) from None
     count = header.count
     crc32c = header.crc32c
     flags = header.flags
     producer_id = ProducerId(header.producer_id)
     if count != entry.count or crc32c != entry.payload_crc:
-        raise poison(
+        raise poison_entry_error(
             entry,
             f"has {entry.count} records with CRC-32C {entry.payload_crc:#010x}, but its batch header says "
             f"{count} with {crc32c:#010x}",
         )
     if (flags != 0) != (entry.version == TRANSACTION_VERSION):
-        raise poison(entry, f"holds a batch of version {entry.version}, for which flags {flags:#x} are invalid")
+        raise poison_entry_error(
+            entry, f"holds a batch of version {entry.version}, for which flags {flags:#x} are invalid"
+        )
     return _Batch(
         _NO_PRODUCER if flags & _NOT_NUMBERED else producer_id,
         header.producer_epoch,

@@ -44,7 +44,7 @@ class StoredHeader(Protocol):
 
 
 @frozen
-class Aborted:
+class AbortedTransaction:
     """An aborted transaction. It consists of the producer's transactional batches from `first_offset` to the offset of
     its abort marker, `marker`.
     """
@@ -63,7 +63,7 @@ class Aborted:
         return storage_pb2.AbortedTransactionRow(**fields).SerializeToString()
 
     @classmethod
-    def decode(cls, marker: int, row: bytes) -> Aborted:
+    def decode(cls, marker: int, row: bytes) -> AbortedTransaction:
         return from_message(cls, storage_pb2.AbortedTransactionRow.FromString(row), marker=Offset(marker))
 
 
@@ -75,25 +75,25 @@ class AbortedHistory:
     """
 
     def __init__(self) -> None:
-        self._aborted: list[Aborted] = []
+        self._aborted: list[AbortedTransaction] = []
         self._floors: list[Offset] = []
         """For each transaction, the lowest first offset of it and all later ones. So this list is ascending."""
         self._first = 0
         """Where this history begins in both lists, which it shares with the one that it was split from."""
 
-    def __iter__(self) -> Iterator[Aborted]:
+    def __iter__(self) -> Iterator[AbortedTransaction]:
         return islice(self._aborted, self._first, None)
 
     @property
     def memory_bytes(self) -> int:
         return (len(self._aborted) - self._first) * _ABORTED_BYTES
 
-    def append(self, aborted: Aborted) -> None:
+    def append(self, aborted: AbortedTransaction) -> None:
         overlapped = bisect_right(self._floors, aborted.first_offset)
         self._aborted.append(aborted)
         self._floors[overlapped:] = [aborted.first_offset] * (len(self._aborted) - overlapped)
 
-    def split(self, offset: Offset) -> tuple[list[Aborted], AbortedHistory]:
+    def split(self, offset: Offset) -> tuple[list[AbortedTransaction], AbortedHistory]:
         """Return the transactions that ended before `offset`, and a history of the others. This one loses nothing.
 
         The lists are copied only once half of them is gone, so a trim does not take time for what it leaves.
@@ -110,19 +110,19 @@ class AbortedHistory:
             rest._aborted, rest._floors = self._aborted[first:], self._floors[first:]
         return self._aborted[self._first : first], rest
 
-    def step(self, wanted: Offset, most: int) -> Offset:
+    def step_end(self, wanted: Offset, most: int) -> Offset:
         """Return the highest offset up to `wanted` before which at most `most` transactions ended."""
         following = self._first + most
         return min(wanted, self._aborted[following].marker) if following < len(self._aborted) else wanted
 
-    def steps(self, first: Offset, wanted: Offset, most: int) -> list[Offset]:
+    def step_ends(self, first: Offset, wanted: Offset, most: int) -> list[Offset]:
         """Return offsets that cut the range from `first` to `wanted` into parts in which `most` transactions ended."""
         return [
             transaction.marker
             for transaction in self._aborted[self._position(first) + most : self._position(wanted) : most]
         ]
 
-    def between(self, first: Offset, end: Offset) -> list[Aborted]:
+    def between(self, first: Offset, end: Offset) -> list[AbortedTransaction]:
         """Return the transactions that may have records in [first, end), sorted by first offset."""
         candidates = self._aborted[self._position(first) : bisect_left(self._floors, end)]
         return sorted(
@@ -142,15 +142,15 @@ class BatchFilter:
     producer in log order.
     """
 
-    def __init__(self, aborted: Iterable[Aborted]) -> None:
-        self._by_producer: dict[int, list[Aborted]] = {}
+    def __init__(self, aborted: Iterable[AbortedTransaction]) -> None:
+        self._by_producer: dict[int, list[AbortedTransaction]] = {}
         for transaction in aborted:
             self._by_producer.setdefault(transaction.producer_id, []).append(transaction)
 
     def is_seen(self, batch: StoredHeader) -> bool:
-        return self.passes(types_pb2.BatchHeader.FromString(batch.header), batch.base_offset)
+        return self.is_visible(types_pb2.BatchHeader.FromString(batch.header), batch.base_offset)
 
-    def passes(self, header: types_pb2.BatchHeader, offset: Offset) -> bool:
+    def is_visible(self, header: types_pb2.BatchHeader, offset: Offset) -> bool:
         """Return whether the batch at `offset` is neither a marker nor aborted."""
         if header.flags & FLAG_CONTROL:
             return False
@@ -184,7 +184,7 @@ class Transactions:
         if state.transaction is not None and state.transaction.first_offset is not None:
             self._open[producer_id] = state.transaction.first_offset
 
-    def load_aborted(self, aborted: Aborted) -> None:
+    def load_aborted(self, aborted: AbortedTransaction) -> None:
         """Restore the next aborted transaction, in order of marker offset."""
         self._aborted.append(aborted)
 
@@ -195,7 +195,7 @@ class Transactions:
         """Return the number of open transactions that have records."""
         return len(self._open)
 
-    def __iter__(self) -> Iterator[Aborted]:
+    def __iter__(self) -> Iterator[AbortedTransaction]:
         """Iterate over the aborted transactions in order of marker offset."""
         return iter(self._aborted)
 
@@ -210,7 +210,7 @@ class Transactions:
         """
         return next(iter(self._open.items()), None)
 
-    def wrote(self, producer_id: ProducerId, base_offset: Offset) -> None:
+    def note_batch(self, producer_id: ProducerId, base_offset: Offset) -> None:
         """Record that a batch of an open transaction was applied."""
         self._open.setdefault(producer_id, base_offset)
         if self.began is None:
@@ -224,27 +224,27 @@ class Transactions:
         if self.began is None:
             self.began = offset
 
-    def end(self, producer_id: ProducerId, marker: Offset, *, commit: bool) -> Aborted | None:
+    def end(self, producer_id: ProducerId, marker: Offset, *, commit: bool) -> AbortedTransaction | None:
         """Apply a transaction marker, and return the aborted transaction that readers must now skip, if any."""
         if self.began is None:
             self.began = marker
         first = self._open.pop(producer_id, None)
         if first is None or commit:
             return None
-        aborted = Aborted(producer_id, first, marker)
+        aborted = AbortedTransaction(producer_id, first, marker)
         self._aborted.append(aborted)
         return aborted
 
-    def forget(self, below: Offset) -> list[Aborted]:
+    def forget(self, below: Offset) -> list[AbortedTransaction]:
         """Remove and return the aborted transactions that ended before the new log start, `below`."""
         forgotten, self._aborted = self._aborted.split(below)
         return forgotten
 
     @property
-    def aborted(self) -> AbortedHistory:
+    def aborted_history(self) -> AbortedHistory:
         """The aborted transactions. A caller can keep using them, because `forget` removes none from this object."""
         return self._aborted
 
-    def aborted_in(self, first: Offset, end: Offset) -> list[Aborted]:
+    def aborted_in(self, first: Offset, end: Offset) -> list[AbortedTransaction]:
         """Return the aborted transactions that may have records in [first, end), sorted by first offset."""
         return self._aborted.between(first, end)

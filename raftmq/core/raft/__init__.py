@@ -23,11 +23,11 @@ the size of an entry.
 **There are two kinds of messages.** ``Ready.send_now`` may be sent while the disk write is in progress.
 ``Ready.send_after_persist`` holds votes and acknowledgements, which depend on state that must be durable first. A
 leader's appends are of the first kind: its own disk is one voter among others, and counts once the host calls
-``persisted``.
+``on_persisted``.
 
 **The host's contract** is in ``node.py``. In short: take Readies in order, write each one atomically, send the messages
-that depend on it only when it is durable, report each write to ``persisted`` once, apply committed entries, and never
-continue after a failed write.
+that depend on it only when it is durable, report each write to ``on_persisted`` once, apply committed entries, and
+never continue after a failed write.
 
 **Differences from the paper** and rejected alternatives are in the README beside this file, with the checklist that the
 tests follow.

@@ -51,8 +51,8 @@ class RaftConfig:
     response to a producer, but followers apply entries and serve their readers that much later.
     """
     lost_leader_timeout: int = 150
-    """After ``leader_lost``, the remaining voters campaign one after another, this many ticks apart. Each then retries
-    a few times, after a random time between this and twice this, until it hears from a leader.
+    """After ``on_leader_lost``, the remaining voters campaign one after another, this many ticks apart. Each then
+    retries a few times, after a random time between this and twice this, until it hears from a leader.
     """
 
     def __post_init__(self) -> None:

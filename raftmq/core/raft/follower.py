@@ -35,7 +35,7 @@ class Follower(RoleBehaviour):
 
     def on_append_entries(self, message: AppendEntries) -> None:
         core = self.core
-        core.heard_leader(message.source)
+        core.note_leader_contact(message.source)
         core.heard_commit = LogIndex(max(core.heard_commit or 0, message.commit_index))
         # Entries before the start of the log are committed, so they match those of any leader.
         if core.log.term_at(message.prev_index) != message.prev_term and message.prev_index >= core.log.start - 1:
@@ -43,14 +43,14 @@ class Follower(RoleBehaviour):
             self._reply(message, hint, rejected=True, prev_index=message.prev_index, hint_term=hint_term)
             return
         for entry in message.entries:
-            self._take(entry)
+            self._append_entry(entry)
         verified = LogIndex(message.prev_index + len(message.entries))
         self._commit(message.commit_index, verified)
         if core.suspect:
             self._clear_suspicion(message, verified)
         self._reply(message, verified)
 
-    def _take(self, entry: Entry) -> None:
+    def _append_entry(self, entry: Entry) -> None:
         """Append the leader's `entry` unless the log already has it, first truncating any conflicting entries.
 
         Only a different term at its index is a conflict. A short, late or duplicated message says nothing about later
@@ -106,17 +106,17 @@ class Follower(RoleBehaviour):
     def on_heartbeat(self, message: Heartbeat) -> None:
         """Handle a heartbeat. The leader has capped its commit index at what this replica acknowledged in this term."""
         core = self.core
-        core.heard_leader(message.source)
+        core.note_leader_contact(message.source)
         self._commit(message.commit_index, core.log.last)
         core.send_after_persist(HeartbeatReply(core.me, message.source, core.term, message.round))
 
     def on_install_snapshot(self, message: InstallSnapshot) -> None:
         core = self.core
         meta = message.snapshot
-        core.heard_leader(message.source)
+        core.note_leader_contact(message.source)
         core.snapshot_ordered_in = (message.term, message.admission)
         if core.wants_snapshot(meta):
-            core.order_snapshot(core.completed(meta))
+            core.order_snapshot(core.complete_snapshot_meta(meta))
             # The entries that this replica has committed are in the leader's log too. If the leader still has them (a
             # snapshot was installed, but the reply was lost), it can continue with appends.
             self._reply(message, core.commit_index)

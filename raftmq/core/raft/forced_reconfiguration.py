@@ -5,10 +5,11 @@ It has no other use.
 Raft cannot tell a lost majority from one that is cut off. The operator who orders the recovery can, and takes
 responsibility for it. There are two steps, and the first must be durable before the second:
 
-    1.  Every surviving replica calls ``stand_back``, and enters a new term that is higher than any survivor knows. It
-        is suspect from then on: it neither votes nor campaigns, and accepts nothing from a leader of an older term.
-    2.  The survivor with the most complete log calls ``lead_alone`` in that same term. It appends a configuration in
-        which it is the only voter, and the other survivors are learners.
+    1.  Every surviving replica calls ``prepare_recovery``, and enters a new term that is higher than any survivor
+        knows. It is suspect from then on: it neither votes nor campaigns, and accepts nothing from a leader of an older
+        term.
+    2.  The survivor with the most complete log calls ``become_sole_voter`` in that same term. It appends a
+        configuration in which it is the only voter, and the other survivors are learners.
 
 **No committed entry that a survivor still holds is lost.** The most complete log is the longest of those with the
 highest last term. Suppose that an entry was committed in term t and a survivor holds it, so that the survivor's last
@@ -46,7 +47,7 @@ _PART = 1 << 10
 """The terms of an era that are reserved for each node."""
 
 
-def era(term: Term) -> int:
+def recovery_era(term: Term) -> int:
     """Return how many forced recoveries from quorum loss preceded `term`. Each recovery skips to a new block
     of terms.
     """
@@ -59,7 +60,7 @@ def next_era(newest: Term, leader: ReplicaId) -> Term:
 
     `newest` is the highest term of any surviving replica.
     """
-    return Term((era(newest) + 1) * ERA + leader.node * _PART % ERA)
+    return Term((recovery_era(newest) + 1) * ERA + leader.node * _PART % ERA)
 
 
 class ForcedReconfiguration:
@@ -67,7 +68,7 @@ class ForcedReconfiguration:
 
     _core: Core
 
-    def stand_back(self, term: Term, now: Tick) -> None:
+    def prepare_recovery(self, term: Term, now: Tick) -> None:
         """Prepare for a forced recovery from quorum loss (step 1). The replica enters `term` as a follower that is
         marked as possibly missing entries (`suspect`), so it does not vote.
 
@@ -79,13 +80,13 @@ class ForcedReconfiguration:
             raise MembershipRefused(
                 f"a forced reconfiguration needs a new term, but {term} is not above this replica's term {core.term}"
             )
-        core.roles.follow(term=term)
+        core.roles.become_follower(term=term)
         core.set_suspect(True)
 
-    def lead_alone(self, term: Term, learners: frozenset[ReplicaId], now: Tick) -> None:
+    def become_sole_voter(self, term: Term, learners: frozenset[ReplicaId], now: Tick) -> None:
         """Complete a forced recovery from quorum loss (step 2) by making this replica the only voter and the leader.
 
-        Every surviving replica must have durably completed ``stand_back`` in `term`. Raises MembershipRefused.
+        Every surviving replica must have durably completed ``prepare_recovery`` in `term`. Raises MembershipRefused.
         """
         core = self._core
         core.advance_clock(now)
@@ -96,6 +97,6 @@ class ForcedReconfiguration:
             )
         core.set_suspect(False)
         core.vote_for(core.me)
-        core.roles.lead()
+        core.roles.become_leader()
         assert isinstance(core.role, Leader)
         core.role.force_membership(Membership(frozenset({core.me}), learners=learners - {core.me}))

@@ -1,7 +1,7 @@
 """The leader role, which replicates and commits entries and confirms reads (Raft, sections 5.3, 5.4, 6 and 8).
 
-The leader's own disk is a voter like any other, whose match index is what ``persisted`` reported. Appends may be sent
-before that (dissertation, section 10.2.1), so a follower may persist an entry first.
+The leader's own disk is a voter like any other, whose match index is what ``on_persisted`` reported. Appends may be
+sent before that (dissertation, section 10.2.1), so a follower may persist an entry first.
 """
 
 from __future__ import annotations
@@ -12,11 +12,11 @@ from typing import ClassVar
 from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.ids import LogIndex, ReplicaId, Tick
 from raftmq.core.raft.errors import MembershipRefused, NotLeader, TooMuchUncommitted, TransferRefused
-from raftmq.core.raft.membership import first_step, leave, quorum_value
+from raftmq.core.raft.membership import leave_joint, next_configuration, quorum_value
 from raftmq.core.raft.messages import AppendReply, HeartbeatReply, ReadGrant, TimeoutNow
 from raftmq.core.raft.progress import ProgressTracker
 from raftmq.core.raft.replica_state import LONG_AGO, Core, Handlers, RoleBehaviour
-from raftmq.core.raft.types import Entry, EntryKind, Membership, Role, earlier
+from raftmq.core.raft.types import Entry, EntryKind, Membership, Role, earlier_deadline
 
 
 @frozen
@@ -48,7 +48,7 @@ class ReadRounds:
         self._rounds: deque[_Round] = deque()
 
     @property
-    def unconfirmed(self) -> bool:
+    def has_unconfirmed(self) -> bool:
         return bool(self._rounds)
 
     def request(self, request_id: int) -> None:
@@ -90,7 +90,7 @@ class Leader(RoleBehaviour):
 
     def __init__(self, core: Core) -> None:
         super().__init__(core)
-        core.elected()
+        core.on_elected()
         self.replication = ProgressTracker(core)
         self.voter_matches: dict[ReplicaId, LogIndex] = {}
         """The ``match_index`` of each voter, sorted by voter. It changes with a sync, a reply or the configuration."""
@@ -105,7 +105,7 @@ class Leader(RoleBehaviour):
         self._quorum_until = Tick(core.now + core.election_timeout)
 
     def start(self) -> None:
-        self.membership_changed()
+        self.on_membership_changed()
         self._append(EntryKind.NOOP, None, 0)
 
     # -- proposals -----------------------------------------------------------------------------------------------
@@ -135,7 +135,7 @@ class Leader(RoleBehaviour):
     # -- commitment ----------------------------------------------------------------------------------------------
 
     @property
-    def commits_own_term(self) -> bool:
+    def has_committed_in_term(self) -> bool:
         """Whether the leader's no-op is committed, and with it everything that earlier leaders committed."""
         return self.core.commit_index >= self._first_index
 
@@ -150,10 +150,10 @@ class Leader(RoleBehaviour):
         progress = self.replication.get(member)
         return progress.match_index if progress is not None else LogIndex(0)
 
-    def persisted(self) -> None:
-        self._matched(self.core.me, self.core.durability.index)
+    def on_persisted(self) -> None:
+        self._note_match(self.core.me, self.core.durability.index)
 
-    def _matched(self, member: ReplicaId, index: LogIndex) -> None:
+    def _note_match(self, member: ReplicaId, index: LogIndex) -> None:
         """Record that `member` durably holds the log up to `index`."""
         if member in self.voter_matches:
             self.voter_matches[member] = index
@@ -170,23 +170,23 @@ class Leader(RoleBehaviour):
         if reached is None or reached <= core.commit_index or core.log.term_at(LogIndex(reached)) != core.term:
             return
         core.commit_to(LogIndex(reached))
-        if self.replication.committed():
+        if self.replication.on_commit_advanced():
             self.has_appends = True
         while self._uncommitted and self._uncommitted[0][0] <= reached:
             self._uncommitted_bytes -= self._uncommitted.popleft()[1]
         if self.reads.requests:  # they may have waited for the term's first commit
             core.has_output = True
-        self._configuration_committed()
+        self._on_configuration_committed()
 
     # -- membership ----------------------------------------------------------------------------------------------
 
     def change_membership(self, target: Membership) -> LogIndex:
         self._refuse_in_transfer()
-        if not self.commits_own_term:
+        if not self.has_committed_in_term:
             raise MembershipRefused("the membership cannot change until the leader has committed an entry in its term")
         if self.core.memberships.current_index > self.core.commit_index:
             raise MembershipRefused("the previous membership change is not committed yet")
-        return self._append(EntryKind.MEMBERSHIP, None, 0, first_step(self.core.membership, target))
+        return self._append(EntryKind.MEMBERSHIP, None, 0, next_configuration(self.core.membership, target))
 
     def force_membership(self, target: Membership) -> None:
         """Append the configuration `target` without the consent of a majority of the previous voters, to recover from a
@@ -194,24 +194,24 @@ class Leader(RoleBehaviour):
         """
         self._append(EntryKind.MEMBERSHIP, None, 0, target)
 
-    def membership_changed(self) -> None:
-        self.replication.membership_changed()
+    def on_membership_changed(self) -> None:
+        self.replication.on_membership_changed()
         self.voter_matches = {voter: self.match_index(voter) for voter in self.core.membership.voters_in_order}
         self._has_other_voters = bool(self.voter_matches.keys() - {self.core.me})
         self._confirm_reads()  # a quorum of the new configuration may have answered already
 
-    def _configuration_committed(self) -> None:
+    def _on_configuration_committed(self) -> None:
         """Leave a joint configuration once it is committed, and step down once this replica's removal is committed."""
         core = self.core
         if core.memberships.current_index > core.commit_index:
             return
         if core.membership.outgoing:
             if self.transfer_target is None:
-                self._append(EntryKind.MEMBERSHIP, None, 0, leave(core.membership))
+                self._append(EntryKind.MEMBERSHIP, None, 0, leave_joint(core.membership))
         elif core.me not in core.membership.voters:
-            self._depart()
+            self._step_down_after_removal()
 
-    def _depart(self) -> None:
+    def _step_down_after_removal(self) -> None:
         """Step down after this replica's removal is committed (section 6).
 
         The voter with the longest log is asked to take over at once. If it cannot, the others elect a leader when their
@@ -220,7 +220,7 @@ class Leader(RoleBehaviour):
         core = self.core
         best = max(core.membership.voters, key=lambda voter: (self.match_index(voter), voter))
         core.send_now(TimeoutNow(core.me, best, core.term))
-        core.roles.follow()
+        core.roles.become_follower()
 
     # -- transfer of leadership ----------------------------------------------------------------------------------
 
@@ -240,9 +240,9 @@ class Leader(RoleBehaviour):
             return
         self.transfer_target = target
         self._transfer_until = Tick(core.now + core.election_timeout)
-        self._hand_over()
+        self._send_timeout_now()
 
-    def _hand_over(self) -> None:
+    def _send_timeout_now(self) -> None:
         """Send TimeoutNow to the target of a leadership transfer once it has the whole log. Before that, the target
         would lose the election.
         """
@@ -259,12 +259,12 @@ class Leader(RoleBehaviour):
 
     def read_index(self, request_id: int) -> None:
         self.reads.request(request_id)
-        if self.commits_own_term:
+        if self.has_committed_in_term:
             self.core.has_output = True  # the next Ready begins a round
 
     @property
     def read_round_due(self) -> bool:
-        return bool(self.reads.requests) and self.commits_own_term
+        return bool(self.reads.requests) and self.has_committed_in_term
 
     def begin_read_round(self) -> None:
         """Start one heartbeat round for all reads that were requested since the last round."""
@@ -292,20 +292,20 @@ class Leader(RoleBehaviour):
             return
         if reply.admission != progress.admission:
             return  # the reply is from a removed replica that had the same id
-        progress.heard(core.now)
-        progress.reported(reply.suspect)
+        progress.note_contact(core.now)
+        progress.note_suspect(reply.suspect)
         if reply.rejected:
             # Go back to the last index at which the logs may agree. Both sides skip whole terms (end of section 5.3).
             agreed = reply.match_index
             if agreed >= core.log.start:
                 agreed, _ = core.log.conflict_hint(agreed, reply.hint_term)
-            progress.rejected(reply.prev_index, agreed)
+            progress.note_rejected(reply.prev_index, agreed)
         else:
-            progress.confirmed_commit(min(reply.commit_index, core.commit_index))
-            if progress.accepted(reply.match_index, max(core.log.start, core.appendable_from), core.now):
+            progress.note_commit_known(min(reply.commit_index, core.commit_index))
+            if progress.note_accepted(reply.match_index, max(core.log.start, core.appendable_from), core.now):
                 if reply.source == self.transfer_target:
-                    self._hand_over()
-                self._matched(reply.source, reply.match_index)
+                    self._send_timeout_now()
+                self._note_match(reply.source, reply.match_index)
         if progress.may_send(core.log.last, core.commit_index, core.now):
             self.has_appends = True
 
@@ -313,20 +313,20 @@ class Leader(RoleBehaviour):
         progress = self.replication.get(reply.source)
         if progress is None or reply.round > self.reads.newest:
             return
-        progress.heard(self.core.now)
-        progress.confirmed_round(reply.round)
+        progress.note_contact(self.core.now)
+        progress.note_round_acked(reply.round)
         self._confirm_reads()
 
     handlers: ClassVar[Handlers] = {AppendReply: on_append_reply, HeartbeatReply: on_heartbeat_reply}
 
-    def asked_for_vote(self, candidate: ReplicaId) -> None:
+    def on_vote_request(self, candidate: ReplicaId) -> None:
         """Immediately contact a member that requests votes, since it does not know that there is a leader."""
         progress = self.replication.get(candidate)
         if progress is not None:
-            progress.poke()
+            progress.allow_one_message()
             self.has_appends = True
 
-    def member_restarted(self, member: ReplicaId, is_new_process: bool) -> None:
+    def on_member_restarted(self, member: ReplicaId, is_new_process: bool) -> None:
         progress = self.replication.get(member)
         if progress is not None:
             if is_new_process:
@@ -340,11 +340,11 @@ class Leader(RoleBehaviour):
     def tick(self) -> None:
         core = self.core
         if core.now >= self._quorum_until and not self._has_quorum():
-            core.roles.follow()
+            core.roles.become_follower()
             return
         if self.transfer_target is not None and core.now >= self._transfer_until:
             self.transfer_target = None
-            self._configuration_committed()
+            self._on_configuration_committed()
             if core.role is not self:
                 return
         self._heartbeat()
@@ -370,7 +370,7 @@ class Leader(RoleBehaviour):
         progress = self.replication.get(member)
         if progress is None:
             return LONG_AGO
-        progress.heard(self.core.host_contact(member))
+        progress.note_contact(self.core.host_contact(member))
         return progress.contact
 
     def _heartbeat(self) -> None:
@@ -380,7 +380,7 @@ class Leader(RoleBehaviour):
             return
         if core.config.group_heartbeats:
             self.replication.heartbeat(reads.newest)
-        elif reads.unconfirmed:
+        elif reads.has_unconfirmed:
             self.replication.heartbeat(reads.newest, unanswered_only=True)
         self._heartbeat_at = core.now
 
@@ -388,28 +388,30 @@ class Leader(RoleBehaviour):
         """Return when the leader's next timer expires: for a retry, a heartbeat or a leadership transfer, or to step
         down if no quorum has responded.
         """
-        due = self._work_due()
+        due = self._next_work_at()
         if self._has_other_voters and (due is None or self._quorum_until < due):
             return self._quorum_until
         return due
 
-    def _work_due(self) -> Tick | None:
+    def _next_work_at(self) -> Tick | None:
         """Return the earliest time at which the leader must resend a message, abandon a leadership transfer or send
         heartbeats, or None.
         """
         core = self.core
         due = self.replication.retry_at()
         if self.transfer_target is not None:
-            due = earlier(due, self._transfer_until)
-        if self.reads.unconfirmed or (core.config.group_heartbeats and core.membership.all - {core.me}):
-            due = earlier(due, Tick(self._heartbeat_at + core.config.heartbeat_interval))
+            due = earlier_deadline(due, self._transfer_until)
+        if self.reads.has_unconfirmed or (core.config.group_heartbeats and core.membership.all - {core.me}):
+            due = earlier_deadline(due, Tick(self._heartbeat_at + core.config.heartbeat_interval))
         return due
 
     def idle_while_alive(self, since: Tick) -> list[ReplicaId]:
         core = self.core
-        if self._work_due() is not None or self.replication.snapshot_due:
+        if self._next_work_at() is not None or self.replication.snapshot_due:
             return []
-        heard = {member for member in core.others(core.membership.all_voters) if core.host_contact(member) >= since}
+        heard = {
+            member for member in core.other_members(core.membership.all_voters) if core.host_contact(member) >= since
+        }
         has_quorum = quorum_value(core.membership, lambda member: member == core.me or member in heard)
         return sorted(heard) if has_quorum else []
 

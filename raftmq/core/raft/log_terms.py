@@ -196,7 +196,7 @@ class Durability:
         if newest.count == 0:
             self._in_flight.pop()
 
-    def truncated(self, index: LogIndex) -> None:
+    def note_truncated(self, index: LogIndex) -> None:
         """Record that entries from `index` on were truncated, so that earlier writes no longer make those indexes
         durable.
         """
@@ -205,7 +205,7 @@ class Durability:
         for mark in self._in_flight:
             mark.durable_to = min(mark.durable_to, kept)
 
-    def persisted(self, term: Term, index: LogIndex) -> bool:
+    def note_persisted(self, term: Term, index: LogIndex) -> bool:
         """Record that a disk write has completed, and return whether it was in flight. The write is identified by its
         `term` and last log `index`, which together are called its mark.
 

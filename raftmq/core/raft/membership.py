@@ -33,7 +33,7 @@ class VoteResult(Enum):
     PENDING = "pending"
 
 
-def halves(membership: Membership) -> tuple[frozenset[ReplicaId], ...]:
+def voter_sets(membership: Membership) -> tuple[frozenset[ReplicaId], ...]:
     """Return the voter sets that each need a majority: two in a joint configuration, and otherwise one."""
     return (membership.voters, membership.outgoing) if membership.outgoing else (membership.voters,)
 
@@ -50,7 +50,7 @@ def quorum_value(membership: Membership, value_of: Callable[[ReplicaId], int]) -
     For acknowledged rounds, it is the last read round that a quorum confirmed.
     """
     lowest: int | None = None
-    for voters in halves(membership):
+    for voters in voter_sets(membership):
         if not voters:
             return None
         reached = sorted(map(value_of, voters), reverse=True)[majority(len(voters)) - 1]
@@ -60,7 +60,7 @@ def quorum_value(membership: Membership, value_of: Callable[[ReplicaId], int]) -
 
 def vote_result(membership: Membership, votes: Mapping[ReplicaId, bool]) -> VoteResult:
     """Return WON if every voter set has a majority in favour, and LOST if one of them can no longer get it."""
-    results = [_half_result(voters, votes) for voters in halves(membership)]
+    results = [_half_result(voters, votes) for voters in voter_sets(membership)]
     if VoteResult.LOST in results:
         return VoteResult.LOST
     return VoteResult.PENDING if VoteResult.PENDING in results else VoteResult.WON
@@ -76,7 +76,7 @@ def _half_result(voters: frozenset[ReplicaId], votes: Mapping[ReplicaId, bool]) 
     return VoteResult.LOST if len(voters) - no < majority(len(voters)) else VoteResult.PENDING
 
 
-def first_step(current: Membership, target: Membership) -> Membership:
+def next_configuration(current: Membership, target: Membership) -> Membership:
     """Return the configuration to append next in order to get from `current` to `target`.
 
     This is `target` itself if at most one voter is added or removed, because any majority of the old voters then
@@ -97,7 +97,7 @@ def first_step(current: Membership, target: Membership) -> Membership:
     return Membership(voters=target.voters, outgoing=current.voters, learners=target.learners)
 
 
-def leave(joint: Membership) -> Membership:
+def leave_joint(joint: Membership) -> Membership:
     """Return the configuration that follows a joint one, which drops the outgoing voters."""
     assert joint.is_joint, "only a joint configuration can be left"
     return Membership(voters=joint.voters, learners=joint.learners)

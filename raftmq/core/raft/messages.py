@@ -124,8 +124,8 @@ class TimeoutNow(Message):
 class AppendOrder:
     """Tells the caller which log entries to read in order to build an ``AppendEntries``. It is not itself a message.
 
-    The host reads the entries from ``first`` to ``last`` and passes them to ``RaftNode.sent``, which checks them
-    against the log and returns the message. It may read fewer: at least one if ``first <= last``, and at most
+    The host reads the entries from ``first`` to ``last`` and passes them to ``RaftNode.build_append``, which checks
+    them against the log and returns the message. It may read fewer: at least one if ``first <= last``, and at most
     ``max_bytes`` unless a single entry is larger. An empty range (``last == first - 1``) gives a message without
     entries, which is a probe or carries a new commit index. An order is valid only in the pass in which it was taken,
     and only while ``term`` is the node's term and ``first`` is not below the log start.
@@ -185,4 +185,5 @@ class Ready:
     suspect: bool
     """Whether the replica is suspected of having lost log entries. The host must persist a change to False."""
     persist_mark: LogIndex
-    """The last log index after this Ready. The host passes it to ``persisted(term, persist_mark)`` after the write."""
+    """The last log index after this Ready. The host passes it to ``on_persisted(term, persist_mark)`` after the write.
+    """

@@ -5,13 +5,13 @@ The caller's contract, in order. After any call below that may have changed some
 
 1.  takes ``ready()`` if ``has_ready()`` (which hands the work over: it is not repeated);
 2.  sends ``send_now``; then, for every member of ``append_targets()``, takes ``next_append(member)`` until it is
-    None, fills each order with entries and calls ``sent``; these messages may leave at once too (while all
-    members keep up, ``common_append`` and ``sent_to_all`` do the same in one step);
+    None, fills each order with entries and calls ``build_append``; these messages may leave at once too (while all
+    members keep up, ``common_append`` and ``build_appends_for_all`` do the same in one step);
 3.  writes ``hard_state``, ``truncate_from`` and ``entries`` in ONE atomic batch, in that order, after the batches
     of every earlier Ready;
 4.  makes it durable, and only then sends ``send_after_persist`` and calls
-    ``persisted(ready.term, ready.persist_mark)``, in the order of the Readies;
-5.  applies entries up to ``commit_index`` in log order, each exactly once, and calls ``applied``.
+    ``on_persisted(ready.term, ready.persist_mark)``, in the order of the Readies;
+5.  applies entries up to ``commit_index`` in log order, each exactly once, and calls ``on_applied``.
 
 The host must never send a message in ``send_after_persist`` early, apply an uncommitted entry, or lose a Ready. After a
 failed write, it must end the process.
@@ -59,7 +59,7 @@ FROM_LEADER = (AppendEntries, Heartbeat, InstallSnapshot, TimeoutNow)
 REPLIES = (VoteReply, AppendReply, HeartbeatReply)
 
 
-def admits(core: Core, message: Message) -> bool:
+def is_admissible(core: Core, message: Message) -> bool:
     """Whether `message` is for this replica, well formed, and from a replica that may send it.
 
     Peers may be outdated, removed, misconfigured or hostile. Whatever cannot come from a correct replica is dropped
@@ -134,7 +134,7 @@ class Transitions:
     def __init__(self, core: Core) -> None:
         self._core = core
 
-    def follow(self, term: Term | None = None, leader: ReplicaId | None = None) -> None:
+    def become_follower(self, term: Term | None = None, leader: ReplicaId | None = None) -> None:
         """Become a follower, optionally in a higher `term` and of a known `leader`."""
         core = self._core
         if term is not None:
@@ -142,9 +142,9 @@ class Transitions:
         if core.role.role is not Role.FOLLOWER:
             core.forget_leader()
             core.set_role(Follower(core))
-            core.draw_timer()
+            core.reset_election_timer()
         if leader is not None:
-            core.heard_leader(leader)
+            core.note_leader_contact(leader)
 
     def pre_campaign(self) -> None:
         """Start a pre-vote, which does not change the term.
@@ -152,9 +152,9 @@ class Transitions:
         If the host has other elections to hold first, forget the silent leader and wait.
         """
         if not self._core.campaign_allowed():
-            self.follow()
+            self.become_follower()
             self._core.forget_leader()
-            self._core.draw_full_timer()  # even after a leader's death, since the wait is for the host
+            self._core.reset_full_election_timer()  # even after a leader's death, since the wait is for the host
             return
         standing = PreCandidate(self._core)
         self._core.set_role(standing)
@@ -166,7 +166,7 @@ class Transitions:
         self._core.set_role(standing)
         standing.start(transfer)
 
-    def lead(self) -> None:
+    def become_leader(self) -> None:
         leader = Leader(self._core)
         self._core.set_role(leader)
         leader.start()
@@ -187,9 +187,9 @@ class RaftNode(ForcedReconfiguration):
     how long to lead without hearing from a quorum. See ``RaftConfig``.
 
     ``is_dead(member)`` returns whether the host knows that `member` is gone. A leader then retransmits nothing to it,
-    so the host must call ``member_restarted`` when that no longer holds. ``unread_since(member)`` returns the tick from
-    which on the member's node is not known to have read what was sent to it, or None if it keeps up. A leader does not
-    retransmit what it has sent since then.
+    so the host must call ``on_member_restarted`` when that no longer holds. ``unread_since(member)`` returns the tick
+    from which on the member's node is not known to have read what was sent to it, or None if it keeps up. A leader does
+    not retransmit what it has sent since then.
 
     A *suspect* replica (``InitialState.suspect``: its disk may have lost synced entries) never campaigns and grants
     neither votes nor pre-votes. It is cleared when a leader of a term at or above the raised one has committed an entry
@@ -239,21 +239,21 @@ class RaftNode(ForcedReconfiguration):
         """
         core = self._core
         core.advance_clock(now)
-        if not admits(core, message):
+        if not is_admissible(core, message):
             return
         if isinstance(message, RequestVote):
-            voting.answer(core, message)
-            core.role.asked_for_vote(message.source)
+            voting.answer_vote_request(core, message)
+            core.role.on_vote_request(message.source)
             return
         if message.term != core.term:
             if message.term < core.term:
                 self._answer_stale(message)
                 return
-            if not self._answers_pre_vote(message):
-                core.roles.follow(term=message.term)
+            if not self._is_pre_vote_grant(message):
+                core.roles.become_follower(term=message.term)
         core.role.step(message)
 
-    def _answers_pre_vote(self, message: Message) -> bool:
+    def _is_pre_vote_grant(self, message: Message) -> bool:
         """Return whether `message` grants a pre-vote. Its term is only proposed, and no replica has entered it."""
         return isinstance(message, VoteReply) and message.pre_vote and message.granted
 
@@ -311,43 +311,43 @@ class RaftNode(ForcedReconfiguration):
         if core.may_campaign and core.role.role is not Role.LEADER:
             core.roles.pre_campaign()
 
-    def leader_lost(self, now: Tick, turn: int = 0) -> None:
+    def on_leader_lost(self, now: Tick, turn: int = 0) -> None:
         """Report that the leader's process is known to be dead, so that an election starts without the full timeout.
 
         The remaining voters campaign one after another. `turn` decides which goes first, and must be the same for all
         replicas of the group.
         """
         self._core.advance_clock(now)
-        self._core.lost_leader(turn)
+        self._core.on_leader_lost(turn)
 
-    def member_restarted(self, member: ReplicaId, is_new_process: bool = True) -> None:
+    def on_member_restarted(self, member: ReplicaId, is_new_process: bool = True) -> None:
         """Report that `member` has restarted or, if not `is_new_process`, reconnected.
 
         Its progress returns to PROBE.
 
         Its earlier acknowledgements still count, because they were durable, but it is probed again. A new process is
-        not in sync before its first response (``member_suspect``), because its disk may have lost synced entries.
+        not in sync before its first response (``is_member_suspect``), because its disk may have lost synced entries.
         """
         if isinstance(self._core.role, Leader):
-            self._core.role.member_restarted(member, is_new_process)
+            self._core.role.on_member_restarted(member, is_new_process)
 
-    def persisted(self, term: Term, index: LogIndex) -> None:
+    def on_persisted(self, term: Term, index: LogIndex) -> None:
         """Report that the disk writes of all Raft output batches (``Ready``) are durable, up to the one with this
         `term` and last log `index`. That pair is called its mark.
 
         Call this at most once per Ready, in order, because equal marks are matched to the oldest Ready. Late or stale
         marks are ignored.
         """
-        if self._core.durability.persisted(term, index):
-            self._core.role.persisted()
+        if self._core.durability.note_persisted(term, index):
+            self._core.role.on_persisted()
 
     def nothing_to_persist(self) -> None:
-        """Report that the latest Ready has no hard state, truncation or entries, so ``persisted`` will not be
+        """Report that the latest Ready has no hard state, truncation or entries, so ``on_persisted`` will not be
         called.
         """
         self._core.durability.withdraw()
 
-    def applied(self, index: LogIndex) -> None:
+    def on_applied(self, index: LogIndex) -> None:
         """Report that the state machine has applied the log up to `index`.
 
         The index must not decrease or exceed the commit index.
@@ -355,7 +355,7 @@ class RaftNode(ForcedReconfiguration):
         core = self._core
         if core.applied_index < core.log.start and isinstance(core.role, Leader):
             core.role.has_appends = True  # an InstallSnapshot may have waited for this
-        core.applied(index)
+        core.on_applied(index)
 
     def wants_snapshot(self, meta: SnapshotMeta) -> bool:
         """Return whether a snapshot is needed: it is ahead of the commit index, and the log lacks its last entry."""
@@ -373,7 +373,7 @@ class RaftNode(ForcedReconfiguration):
         core = self._core
         if not core.wants_snapshot(meta):
             return False
-        core.roles.follow(term=meta.term if meta.term > core.term else None)
+        core.roles.become_follower(term=meta.term if meta.term > core.term else None)
         return True
 
     def snapshot_installed(self, meta: SnapshotMeta, log: LogTerms | None = None) -> None:
@@ -450,24 +450,24 @@ class RaftNode(ForcedReconfiguration):
 
     def next_append(self, target: ReplicaId, bare: bool = False) -> AppendOrder | None:
         """Return which log entries to send to the follower `target` next, or None if nothing is to be sent. The result
-        stays the same until ``sent`` is called for it.
+        stays the same until ``build_append`` is called for it.
 
         With `bare`, the append carries no entries. If `target` needs a snapshot instead, there is a new Ready.
         """
         role = self._core.role
         return role.replication.next_append(target, bare) if isinstance(role, Leader) else None
 
-    def sent(self, order: AppendOrder, entries: tuple[Entry, ...]) -> AppendEntries:
+    def build_append(self, order: AppendOrder, entries: tuple[Entry, ...]) -> AppendEntries:
         """Build the AppendEntries message that ``next_append`` described in `order`, and record it as sent. `entries`
         are the requested log entries, or a non-empty prefix of them.
         """
-        return self._leader().replication.sent(order, entries)
+        return self._leader().replication.build_append(order, entries)
 
     def common_append(self) -> AppendOrder | None:
         """Return the range of entries to send next if it is the same for all followers, or None if they differ.
 
         There is one while all members keep up and new entries are due. Its ``target`` is this replica. The host may
-        fill it completely and call ``sent_to_all``, instead of serving each of the ``append_targets``.
+        fill it completely and call ``build_appends_for_all``, instead of serving each of the ``append_targets``.
         """
         role = self._core.role
         return role.replication.common_append() if isinstance(role, Leader) else None
@@ -476,13 +476,13 @@ class RaftNode(ForcedReconfiguration):
         """Return the members to which this leader replicates, in order."""
         return self._leader().replication.members
 
-    def sent_to_all(self, order: AppendOrder, entries: tuple[Entry, ...], size: int) -> list[AppendEntries]:
+    def build_appends_for_all(self, order: AppendOrder, entries: tuple[Entry, ...], size: int) -> list[AppendEntries]:
         """Build one AppendEntries message per follower for the result of ``common_append``, and record them as sent.
         `size` is the total size of `entries` in bytes.
         """
         leader = self._leader()
         leader.has_appends = False
-        return leader.replication.sent_to_all(order, entries, size)
+        return leader.replication.build_appends_for_all(order, entries, size)
 
     def deadline(self) -> Tick | None:
         """Return the time at which the next timer expires and ``tick`` must be called, or None if no timer is
@@ -522,7 +522,7 @@ class RaftNode(ForcedReconfiguration):
         )
 
     @property
-    def terms_refused(self) -> int:
+    def refused_term_count(self) -> int:
         """The number of messages that were dropped since the start because their term was implausibly high, and so must
         have been forged.
         """
@@ -560,12 +560,12 @@ class RaftNode(ForcedReconfiguration):
         return self._core.commit_index
 
     @property
-    def heard_commit(self) -> LogIndex | None:
+    def leader_commit_seen(self) -> LogIndex | None:
         """The highest commit index that a leader has sent to this process, if any. It may be beyond the local log."""
         return self._core.heard_commit
 
     @property
-    def led_until(self) -> Tick:
+    def previous_leader_seen_at(self) -> Tick:
         """The latest local time at which the previous leader is known to have still been the leader. A new leader uses
         it to work out how much time has passed since the last log entry, so that timers such as message leases do not
         restart after a failover.
@@ -616,7 +616,7 @@ class RaftNode(ForcedReconfiguration):
         """Leader only: whether `member` has answered this heartbeat round of the present term, or a later one."""
         return self._leader().round_acked(member) >= round_number
 
-    def member_suspect(self, member: ReplicaId) -> bool:
+    def is_member_suspect(self, member: ReplicaId) -> bool:
         """Return whether `member` may have lost log entries: it reported so, or has not responded since it restarted.
 
         Only a leader may call this.

@@ -48,7 +48,7 @@ class ProgressState(Enum):
 @dataclass(slots=True)
 class RetryTimes:
     """The intervals after which the leader resends unanswered messages: the election timeout and the heartbeat
-    interval, both lengthened when nodes are slow (``Core.stretched``).
+    interval, both lengthened when nodes are slow (``Core.scale_to_election_timeout``).
 
     All members share one instance, which the tracker updates before it checks their timers.
     """
@@ -173,7 +173,7 @@ class Progress:
         if self.held_until is not None:
             return None if self.held_until == UNTIL_RESTART else self.held_until
         if self.state is not ProgressState.REPLICATE:
-            return self._repeat_at()
+            return self._resend_at()
         due = None
         if self._window:
             due = self._loss_check_at
@@ -187,7 +187,7 @@ class Progress:
                 return repeat_at
         return due
 
-    def _repeat_at(self) -> Tick | None:
+    def _resend_at(self) -> Tick | None:
         """Return when to resend an unanswered log probe or InstallSnapshot to this member, or None if there is none."""
         if self._waiting_since is None:
             return self._ordered_at if self.state is ProgressState.SNAPSHOT else None
@@ -215,7 +215,7 @@ class Progress:
 
     # -- what was sent -------------------------------------------------------------------------------------------
 
-    def sent(self, last: LogIndex, size: int, commit: LogIndex, now: Tick) -> None:
+    def note_sent(self, last: LogIndex, size: int, commit: LogIndex, now: Tick) -> None:
         """Record a sent append of `size` bytes. `last` is its last index, or ``next_index - 1`` if it is empty."""
         self._is_loss_check_due = False
         notified = commit if commit < last else last
@@ -237,16 +237,16 @@ class Progress:
 
     def snapshot_ordered(self, index: LogIndex, now: Tick) -> None:
         """Record that the member was told to fetch the snapshot at `index`."""
-        self._enter(ProgressState.SNAPSHOT)
+        self._enter_state(ProgressState.SNAPSHOT)
         self.pending_snapshot = index
         self._waiting_since = self._ordered_at = now
 
     # -- what came back ------------------------------------------------------------------------------------------
 
-    def heard(self, now: Tick) -> None:
+    def note_contact(self, now: Tick) -> None:
         self.contact = max(self.contact, now)
 
-    def accepted(self, match: LogIndex, log_start: LogIndex, now: Tick) -> bool:
+    def note_accepted(self, match: LogIndex, log_start: LogIndex, now: Tick) -> bool:
         """Record that the member holds the log up to `match`, and return whether ``match_index`` rose.
 
         A stale acknowledgement changes nothing.
@@ -265,14 +265,14 @@ class Progress:
                 self._unanswered = 0
                 self._is_loss_check_due = False
         elif self.state is ProgressState.PROBE:
-            self._enter(ProgressState.REPLICATE)
+            self._enter_state(ProgressState.REPLICATE)
             self.next_index = LogIndex(match + 1)
         elif match >= self.pending_snapshot or match + 1 >= log_start:
-            self._enter(ProgressState.PROBE)
+            self._enter_state(ProgressState.PROBE)
             self.next_index = LogIndex(match + 1)
         return rose
 
-    def rejected(self, prev: LogIndex, agreed: LogIndex) -> bool:
+    def note_rejected(self, prev: LogIndex, agreed: LogIndex) -> bool:
         """Record that the member rejected the entries after `prev`, and return whether that changed anything.
 
         `agreed` is the highest index at which the logs may match.
@@ -283,11 +283,11 @@ class Progress:
             return False
         if self.state is ProgressState.REPLICATE and prev >= self.next_index:
             return False
-        self._enter(ProgressState.PROBE)
+        self._enter_state(ProgressState.PROBE)
         self.next_index = LogIndex(max(min(agreed + 1, prev), self.match_index + 1))
         return True
 
-    def reported(self, suspect: bool) -> None:
+    def note_suspect(self, suspect: bool) -> None:
         """Record whether the member reports that it may have lost log entries (`suspect`).
 
         Once cleared, it stays so in this term despite late replies.
@@ -295,7 +295,7 @@ class Progress:
         self._cleared = self._cleared or not suspect
         self.suspect = not self._cleared
 
-    def committed(self, now: Tick) -> bool:
+    def schedule_commit_notice(self, now: Tick) -> bool:
         """Schedule a message that tells the member about a new commit index, and return whether it is due now.
 
         Sending the index with the next entries is free, whereas sending it alone costs a round trip.
@@ -319,10 +319,10 @@ class Progress:
             self._notify_due = Tick(now + max(delay, self.times.commit_delay_min))
         return now >= self._notify_due
 
-    def confirmed_commit(self, commit: LogIndex) -> None:
+    def note_commit_known(self, commit: LogIndex) -> None:
         self.commit_known = max(self.commit_known, commit)
 
-    def confirmed_round(self, number: int) -> None:
+    def note_round_acked(self, number: int) -> None:
         self.round_acked = max(self.round_acked, number)
 
     # -- starting over -------------------------------------------------------------------------------------------
@@ -340,13 +340,13 @@ class Progress:
     def restart(self) -> None:
         """Treat the appends in flight to this member as lost. Entries that it has acknowledged still count."""
         if self.state is ProgressState.REPLICATE:
-            self._enter(ProgressState.PROBE)
+            self._enter_state(ProgressState.PROBE)
             self.next_index = LogIndex(self.match_index + 1)
         self._waiting_since = None
         self._unanswered = 0
         self.held_until = None
 
-    def poke(self) -> None:
+    def allow_one_message(self) -> None:
         """Let the leader send the member one message without waiting, so that the member learns who leads."""
         self._waiting_since = None
         self._commit_sent = min(self._commit_sent, self.commit_known)
@@ -374,7 +374,7 @@ class Progress:
         """Whether an unanswered InstallSnapshot must be repeated."""
         return self.state is ProgressState.SNAPSHOT and self._waiting_since is None
 
-    def _enter(self, state: ProgressState) -> None:
+    def _enter_state(self, state: ProgressState) -> None:
         self.state = state
         self._window.clear()
         self._window_bytes = 0
@@ -403,7 +403,7 @@ class ProgressTracker:
         self._admissions = -1
         self._times = RetryTimes(core.config.election_timeout, core.config.heartbeat_interval)
 
-    def membership_changed(self) -> None:
+    def on_membership_changed(self) -> None:
         """Track the current members. New ones are probed at the end of the log, and reply with where to continue."""
         core = self._core
         previous = self._progress
@@ -411,7 +411,7 @@ class ProgressTracker:
         self._progress = {
             member: previous.get(member)
             or Progress(core.config, LogIndex(core.log.last + 1), core.now, self._times, admission=self._admissions)
-            for member in core.others(core.membership.all)
+            for member in core.other_members(core.membership.all)
         }
         self.get = self._progress.get
 
@@ -476,7 +476,7 @@ class ProgressTracker:
             core.me, core.term, prev, prev_term, first, log.last, core.config.max_append_bytes, core.commit_index
         )
 
-    def sent_to_all(self, order: AppendOrder, entries: tuple[Entry, ...], size: int) -> list[AppendEntries]:
+    def build_appends_for_all(self, order: AppendOrder, entries: tuple[Entry, ...], size: int) -> list[AppendEntries]:
         """Build an AppendEntries message with the same `entries` for every follower, and record the messages as
         sent."""
         core = self._core
@@ -485,7 +485,7 @@ class ProgressTracker:
         assert (entries[0].index, entries[-1].index, entries[-1].term) == (order.first, last, core.log.last_term)
         messages = []
         for member, progress in self._progress.items():
-            progress.sent(last, size, commit, core.now)
+            progress.note_sent(last, size, commit, core.now)
             messages.append(
                 AppendEntries(
                     core.me, member, core.term, order.prev_index, order.prev_term, entries, commit, progress.admission
@@ -493,15 +493,15 @@ class ProgressTracker:
             )
         return messages
 
-    def committed(self) -> bool:
+    def on_commit_advanced(self) -> bool:
         """Record that the commit index has advanced, and return whether a member must be notified now."""
         now = self._core.now
         is_due = False
         for progress in self._progress.values():
-            is_due |= progress.committed(now)
+            is_due |= progress.schedule_commit_notice(now)
         return is_due
 
-    def sent(self, order: AppendOrder, entries: tuple[Entry, ...]) -> AppendEntries:
+    def build_append(self, order: AppendOrder, entries: tuple[Entry, ...]) -> AppendEntries:
         """Build the AppendEntries message that ``next_append`` described in `order`, and record it as sent. `entries`
         are the requested log entries, or a prefix of them.
         """
@@ -517,7 +517,7 @@ class ProgressTracker:
             last = entry.index
             size = size + entry.size
         assert last <= order.last, "more entries than were ordered"
-        progress.sent(last, size, order.commit_index, core.now)
+        progress.note_sent(last, size, order.commit_index, core.now)
         return AppendEntries(
             core.me,
             order.target,
@@ -551,9 +551,12 @@ class ProgressTracker:
     def _adapt_times(self) -> None:
         core = self._core
         times = self._times
-        timeout = core.stretched(core.config.election_timeout)
+        timeout = core.scale_to_election_timeout(core.config.election_timeout)
         if timeout != times.election_timeout:
-            times.election_timeout, times.heartbeat_interval = timeout, core.stretched(core.config.heartbeat_interval)
+            times.election_timeout, times.heartbeat_interval = (
+                timeout,
+                core.scale_to_election_timeout(core.config.heartbeat_interval),
+            )
 
     def retry_at(self) -> Tick | None:
         self._adapt_times()
@@ -576,14 +579,14 @@ class ProgressTracker:
         core = self._core
         has_retried = False
         for member, progress in self.items():
-            if self._holds_back(member, progress):
+            if self._should_delay_resend(member, progress):
                 continue
             has_retried |= progress.retry(core.commit_index, core.now)
             if progress.snapshot_due:
                 self._order_snapshot(member, progress)
         return has_retried
 
-    def _holds_back(self, member: ReplicaId, progress: Progress) -> bool:
+    def _should_delay_resend(self, member: ReplicaId, progress: Progress) -> bool:
         """Decide whether retransmissions to `member` must wait, and until when."""
         core = self._core
         progress.held_until = None

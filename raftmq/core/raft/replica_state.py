@@ -36,10 +36,10 @@ QUICK_ELECTIONS = 8
 class RoleChanges(Protocol):
     """The changes of role that a role may ask for. ``node.Transitions`` carries them out."""
 
-    def follow(self, term: Term | None = None, leader: ReplicaId | None = None) -> None: ...
+    def become_follower(self, term: Term | None = None, leader: ReplicaId | None = None) -> None: ...
     def pre_campaign(self) -> None: ...
     def campaign(self, transfer: bool = False) -> None: ...
-    def lead(self) -> None: ...
+    def become_leader(self) -> None: ...
 
 
 class Core:
@@ -104,7 +104,7 @@ class Core:
         self._timer_length = 0
         self._quick_elections = 0
         """The number of elections left that use a short timeout, because the leader is dead and no new one is known."""
-        self.draw_timer()
+        self.reset_election_timer()
         self.role: RoleBehaviour
         self.roles: RoleChanges
 
@@ -124,7 +124,7 @@ class Core:
             self.me in membership.all_voters for membership in self.memberships.since(self.commit_index)
         )
 
-    def others(self, members: frozenset[ReplicaId]) -> list[ReplicaId]:
+    def other_members(self, members: frozenset[ReplicaId]) -> list[ReplicaId]:
         """Return `members` without this replica, in a deterministic order."""
         return sorted(members - {self.me})
 
@@ -165,7 +165,7 @@ class Core:
         self.has_output = True
         if entry.membership is not None:
             self.memberships.append(entry.index, entry.membership)
-            self._membership_changed()
+            self._on_membership_changed()
 
     def truncate(self, index: LogIndex) -> None:
         """Remove the entries that conflict with the leader's log.
@@ -178,30 +178,30 @@ class Core:
                 f"{self.commit_index} are committed"
             )
         self.log.truncate(index)
-        self.durability.truncated(index)
+        self.durability.note_truncated(index)
         self.appended = [entry for entry in self.appended if entry.index < index]
         if index <= self._handed_out:
             self.outbox.truncate_from = index
             self._handed_out = LogIndex(index - 1)
             self.has_output = True
         if self.memberships.truncate(index):
-            self._membership_changed()
+            self._on_membership_changed()
 
-    def _membership_changed(self) -> None:
+    def _on_membership_changed(self) -> None:
         self.membership = self.memberships.current
-        self.role.membership_changed()
+        self.role.on_membership_changed()
 
     def commit_to(self, index: LogIndex) -> None:
         assert self.commit_index <= index <= self.log.last, f"commit {self.commit_index} -> {index}"
         self.commit_index = index
 
-    def applied(self, index: LogIndex) -> None:
+    def on_applied(self, index: LogIndex) -> None:
         assert self.applied_index <= index <= self.commit_index, f"applied {index} of {self.commit_index}"
         if self.applied_index < self.memberships.current_index:
             self.memberships.drop_below(index)
         self.applied_index = index
 
-    def completed(self, meta: SnapshotMeta) -> SnapshotMeta:
+    def complete_snapshot_meta(self, meta: SnapshotMeta) -> SnapshotMeta:
         """Return the snapshot metadata `meta`, with the Raft configuration filled in if the sender did not know it.
 
         A sender that joined the group without a configuration has since read the whole log. If the log holds no
@@ -217,21 +217,21 @@ class Core:
         """
         if not self.wants_snapshot(meta):
             return False
-        meta = self.completed(meta)
+        meta = self.complete_snapshot_meta(meta)
         assert meta.term <= self.term, f"entries of term {meta.term} in term {self.term}"
         if log is None:
             self.log.reset(meta.index, meta.term)
         else:
             assert (log.last, log.last_term) == (meta.index, meta.term), "the log must end where the snapshot does"
             self.log = log
-        self.durability.truncated(LogIndex(meta.index + 1))
+        self.durability.note_truncated(LogIndex(meta.index + 1))
         self.durability.snapshot(meta.index)
         self.appended = []
         self.outbox.truncate_from = None
         self._handed_out = meta.index
         self.memberships.reset(meta.index, meta.membership)
         self.commit_index = self.applied_index = meta.index
-        self._membership_changed()
+        self._on_membership_changed()
         return True
 
     def wants_snapshot(self, meta: SnapshotMeta) -> bool:
@@ -247,15 +247,15 @@ class Core:
         if now > self.now:
             self.now = now
 
-    def draw_timer(self) -> None:
+    def reset_election_timer(self) -> None:
         """Restart the election timer with a new random length (Raft, section 5.2)."""
         if self._quick_elections:
             self._quick_elections -= 1
             self._start_timer(self.config.lost_leader_timeout)
         else:
-            self.draw_full_timer()
+            self.reset_full_election_timer()
 
-    def draw_full_timer(self) -> None:
+    def reset_full_election_timer(self) -> None:
         """Restart the election timer with the full timeout, to give an election in progress time for its two disk
         writes. This is used after a vote, for example.
         """
@@ -268,7 +268,7 @@ class Core:
 
         See ``RaftConfig``.
         """
-        return self.stretched(self.config.election_timeout)
+        return self.scale_to_election_timeout(self.config.election_timeout)
 
     @property
     def quorum_timeout(self) -> int:
@@ -276,7 +276,7 @@ class Core:
         adaptive = 0 if self._adaptive_timeout is None else self._adaptive_timeout(self.me)
         return max(self.election_timeout, adaptive)
 
-    def stretched(self, ticks: int) -> int:
+    def scale_to_election_timeout(self, ticks: int) -> int:
         """Lengthen the duration `ticks` by the factor by which measured delays have raised the election timeout above
         its configured value.
         """
@@ -290,7 +290,7 @@ class Core:
     def _start_timer(self, timeout: int) -> None:
         self._timer_start, self._timer_length = self.now, timeout + self.rng.randrange(timeout)
 
-    def lost_leader(self, turn: int) -> None:
+    def on_leader_lost(self, turn: int) -> None:
         """Shorten the election timer for the next few elections, because the leader is known to be dead.
 
         The remaining voters campaign one after another to avoid a split vote. A lost election would otherwise cost a
@@ -311,7 +311,7 @@ class Core:
         """The time at which the election timer fires. It moves if the adaptive election timeout changes while the timer
         runs.
         """
-        return Tick(self._timer_start + self.stretched(self._timer_length))
+        return Tick(self._timer_start + self.scale_to_election_timeout(self._timer_length))
 
     @property
     def is_patient(self) -> bool:
@@ -320,7 +320,7 @@ class Core:
         """
         return self._timer_length >= self.config.election_timeout
 
-    def heard_leader(self, leader: ReplicaId) -> None:
+    def note_leader_contact(self, leader: ReplicaId) -> None:
         """Record a message from the current term's leader, and restart the election timer."""
         if leader != self.leader:
             self.leader = leader
@@ -329,16 +329,16 @@ class Core:
         self._leader_seen = self._timer_start = self.now
         self._note_led(self.now)
         if self._timer_length < self.config.election_timeout:
-            self.draw_timer()
+            self.reset_election_timer()
 
-    def lost_a_vote(self) -> None:
+    def note_vote_refused(self) -> None:
         """Record a refused vote. After a leader's death the election is retried soon, because the missing vote may be
         the dead leader's.
         """
         if self._quick_elections:
-            self.draw_timer()
+            self.reset_election_timer()
 
-    def elected(self) -> None:
+    def on_elected(self) -> None:
         """Record that this replica has become the leader."""
         self.leader = self.me
         self.has_output = True
@@ -472,13 +472,13 @@ class RoleBehaviour:
         """
         return []
 
-    def persisted(self) -> None:
+    def on_persisted(self) -> None:
         """React to more of the log, or a newer hard state, becoming durable."""
 
-    def membership_changed(self) -> None:
+    def on_membership_changed(self) -> None:
         """React to a configuration that took effect or was rolled back."""
 
-    def asked_for_vote(self, candidate: ReplicaId) -> None:
+    def on_vote_request(self, candidate: ReplicaId) -> None:
         """React to a vote request, which shows that `candidate` knows of no leader."""
 
     def retire(self) -> None:

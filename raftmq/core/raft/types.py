@@ -10,7 +10,7 @@ from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.ids import LogIndex, ReplicaId, Term, Tick
 
 
-def earlier(first: Tick | None, second: Tick | None) -> Tick | None:
+def earlier_deadline(first: Tick | None, second: Tick | None) -> Tick | None:
     """Return the earlier of two deadlines. None stands for no deadline."""
     return first if second is None or (first is not None and first <= second) else second
 

@@ -19,13 +19,13 @@ from raftmq.core.raft.replica_state import Core, Handlers, RoleBehaviour
 from raftmq.core.raft.types import Role
 
 
-def answer(core: Core, request: RequestVote) -> None:
+def answer_vote_request(core: Core, request: RequestVote) -> None:
     """Grant or deny a vote. A pre-vote never changes this replica's term or vote."""
     if request.pre_vote:
         _answer_pre_vote(core, request)
         return
     if request.term > core.term and (request.transfer or not knows_live_leader(core)):
-        core.roles.follow(term=request.term)
+        core.roles.become_follower(term=request.term)
     granted = (
         request.term == core.term
         and not core.suspect
@@ -35,8 +35,8 @@ def answer(core: Core, request: RequestVote) -> None:
     )
     if granted:
         core.vote_for(request.source)
-        core.roles.follow()
-        core.draw_full_timer()
+        core.roles.become_follower()
+        core.reset_full_election_timer()
     _reply(core, request, core.term, granted)
 
 
@@ -48,7 +48,7 @@ def _answer_pre_vote(core: Core, request: RequestVote) -> None:
         and core.log.is_up_to_date(request.last_index, request.last_term)
     )
     if granted and core.role.role is Role.PRE_CANDIDATE and _must_yield_to(request, core):
-        core.roles.follow()
+        core.roles.become_follower()
     _reply(core, request, request.term if granted else core.term, granted)
 
 
@@ -89,7 +89,7 @@ class _CandidateBase(RoleBehaviour):
         super().__init__(core)
         self._votes: dict[ReplicaId, bool] = {}
         core.forget_leader()
-        core.draw_timer()
+        core.reset_election_timer()
 
     def tick(self) -> None:
         """Retry with a new random timeout if the election is undecided, as after a split vote or a lost message."""
@@ -97,7 +97,7 @@ class _CandidateBase(RoleBehaviour):
             if self.core.may_campaign:
                 self.core.roles.pre_campaign()
             else:
-                self.core.roles.follow()
+                self.core.roles.become_follower()
 
     def deadline(self) -> Tick | None:
         return self.core.election_deadline
@@ -106,7 +106,7 @@ class _CandidateBase(RoleBehaviour):
         core = self.core
         return [
             RequestVote(core.me, voter, term, core.log.last, core.log.last_term, pre_vote, transfer)
-            for voter in core.others(core.membership.all_voters)
+            for voter in core.other_members(core.membership.all_voters)
         ]
 
     def _count(self, voter: ReplicaId, granted: bool) -> VoteResult:
@@ -115,7 +115,7 @@ class _CandidateBase(RoleBehaviour):
 
     def on_leader(self, message: Message) -> None:
         """Become a follower of this term's leader, and handle its message in that role."""
-        self.core.roles.follow(leader=message.source)
+        self.core.roles.become_follower(leader=message.source)
         self.core.role.step(message)
 
     handlers: ClassVar[Handlers] = {AppendEntries: on_leader, Heartbeat: on_leader, InstallSnapshot: on_leader}
@@ -143,7 +143,7 @@ class PreCandidate(_CandidateBase):
         if result is VoteResult.WON:
             self.core.roles.campaign()
         elif result is VoteResult.LOST:
-            self.core.roles.follow()
+            self.core.roles.become_follower()
 
     handlers: ClassVar[Handlers] = {**_CandidateBase.handlers, VoteReply: on_vote_reply}
 
@@ -156,24 +156,24 @@ class Candidate(_CandidateBase):
     def start(self, transfer: bool) -> None:
         core = self.core
         core.set_term(Term(core.term + 1), vote=core.me)
-        core.draw_full_timer()
+        core.reset_full_election_timer()
         for request in self._requests(core.term, pre_vote=False, transfer=transfer):
             core.send_after_persist(request)
 
-    def persisted(self) -> None:
+    def on_persisted(self) -> None:
         if self.core.durability.term == self.core.term:
             self._decide(self._count(self.core.me, True))
 
     def on_vote_reply(self, message: VoteReply) -> None:
         if not message.pre_vote:
             if not message.granted:
-                self.core.lost_a_vote()
+                self.core.note_vote_refused()
             self._decide(self._count(message.source, message.granted))
 
     def _decide(self, result: VoteResult) -> None:
         if result is VoteResult.WON:
-            self.core.roles.lead()
+            self.core.roles.become_leader()
         elif result is VoteResult.LOST:
-            self.core.roles.follow()
+            self.core.roles.become_follower()
 
     handlers: ClassVar[Handlers] = {**_CandidateBase.handlers, VoteReply: on_vote_reply}

@@ -48,7 +48,7 @@ class Columns(NamedTuple):
 def decode_columns(header: types_pb2.BatchHeader, payload: bytes, append_time_ms: int = 0) -> Columns:
     """Decode a batch into one column per record field. Raises CorruptBatch, or Unimplemented for an unknown codec."""
     record_set, raw = open_record_set(header, payload)
-    joined = _joined(record_set, raw)
+    joined = _parse_as_columns(record_set, raw)
     records = record_set.records
 
     def column(values: Sequence[Any], read: Callable[[types_pb2.Record], Any]) -> Any:
@@ -113,7 +113,7 @@ def check_keys(batch: types_pb2.RecordBatch | Sequence[types_pb2.Record], field:
 
 def decode_keys(record_set: types_pb2.RecordSet, raw: bytes) -> Sequence[bytes | None]:
     """Return the key of each record in `record_set`, or None where it has none. `raw` is the serialised record set."""
-    keys = _joined(record_set, raw).key
+    keys = _parse_as_columns(record_set, raw).key
     records = record_set.records
     if len(keys) == len(records):
         return keys
@@ -122,10 +122,10 @@ def decode_keys(record_set: types_pb2.RecordSet, raw: bytes) -> Sequence[bytes |
 
 def decode_offset_deltas(record_set: types_pb2.RecordSet, raw: bytes) -> list[int]:
     """Return the explicit offset deltas in `record_set`, skipping records without one. `raw` is its serialised form."""
-    return _joined(record_set, raw).offset_delta[:]
+    return _parse_as_columns(record_set, raw).offset_delta[:]
 
 
-def _joined(record_set: types_pb2.RecordSet, raw: bytes) -> columns_pb2.Columns:
+def _parse_as_columns(record_set: types_pb2.RecordSet, raw: bytes) -> columns_pb2.Columns:
     """Reparse a serialised record set (`raw`) so that each field becomes one list with the values of all records."""
     if record_set.ByteSize() != len(raw):
         # A field may occur several times in a record, and the last one counts. Protobuf encoders never write that, but

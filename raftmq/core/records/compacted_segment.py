@@ -94,7 +94,7 @@ class SegmentRow:
         start = Offset(row.log_start)
         return cls(before, deletions, start, row.records, row.bytes, int.from_bytes(row.digest, "big"))
 
-    def changed(self, records: int, size: int, digest: int) -> SegmentRow:
+    def with_changes(self, records: int, size: int, digest: int) -> SegmentRow:
         """Return a copy of the segment summary with these changes added to its record count, size and checksum. Raises
         CorruptSegment if more is removed than the segment has.
         """
@@ -262,7 +262,7 @@ def sparse_batches(
         if parts and (
             is_whole or size >= BATCH_BYTES or kept.wall_ms // period_ms != period or offset - position > DELTA_MAX
         ):
-            yield _joined(position, parts, begun_ms)
+            yield _join_into_batch(position, parts, begun_ms)
             position = Offset(parts[-1][0] + 1)
             parts = []
             size = 0
@@ -281,10 +281,10 @@ def sparse_batches(
         parts.append((offset, kept.content))
         size += len(kept.content)
     if parts:
-        yield _joined(position, parts, begun_ms)
+        yield _join_into_batch(position, parts, begun_ms)
 
 
-def _joined(first: Offset, parts: list[tuple[Offset, bytes]], wall_ms: int) -> SparseBatch:
+def _join_into_batch(first: Offset, parts: list[tuple[Offset, bytes]], wall_ms: int) -> SparseBatch:
     """Join records into a batch without parsing them. This works because protobuf fields may come in any order."""
     out: list[bytes] = []
     for offset, record in parts:

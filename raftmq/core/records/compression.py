@@ -114,7 +114,7 @@ def inflate(codec: int, payload: bytes, raw_size: int) -> bytes:
 def _zstd_size(payload: bytes, field: str) -> int | None:
     """Return the uncompressed size that a zstd frame declares, or None if it declares none."""
     try:
-        dictionary_id, window_size, raw_size = zstd.declared(payload)
+        dictionary_id, window_size, raw_size = zstd.frame_parameters(payload)
     except zstd.Error:
         raise CorruptBatch("the records do not begin with a zstd frame", field=f"{field}.records") from None
     if dictionary_id:
@@ -141,7 +141,7 @@ def _lz4_size(payload: bytes, field: str) -> int | None:
 
 def _zstd_end(payload: bytes) -> int | None:
     """Return where the first zstd frame ends (RFC 8878, section 3.1.1), or None if it is truncated or invalid."""
-    (at, has_checksum), size = zstd.framing(payload), len(payload)
+    (at, has_checksum), size = zstd.frame_layout(payload), len(payload)
     for _ in range(BLOCKS_MAX):
         if at + 3 > size:
             return None

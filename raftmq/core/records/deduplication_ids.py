@@ -48,7 +48,7 @@ def named_batch(
     return batch
 
 
-def only(batch: CheckedBatch, positions: Sequence[int]) -> CheckedBatch:
+def select_records(batch: CheckedBatch, positions: Sequence[int]) -> CheckedBatch:
     """Return a batch with only the records at the ascending `positions` of `batch`, and their deduplication ids.
     `batch` must have been built by ``named_batch``.
     """

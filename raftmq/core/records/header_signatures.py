@@ -53,7 +53,7 @@ class Seals:
         if self.secret:
             record.headers.add(name=name, value=self.sign(name, record))
 
-    def vouch_for(self, name: str, record: types_pb2.Record, append_time_ms: int) -> bool:
+    def is_trusted(self, name: str, record: types_pb2.Record, append_time_ms: int) -> bool:
         """Return whether the record headers that the HMAC signature header `name` protects can be trusted."""
         if not self.required_since_ms or append_time_ms < self.required_since_ms:
             return True

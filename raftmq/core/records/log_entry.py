@@ -179,7 +179,7 @@ def chain_proves(previous_chain: bytes, entry: LogEntry) -> bool:
     return next_chain(previous_chain, entry.row[: _FIXED.size], entry.inline) == entry.chain
 
 
-def unchained(entry: LogEntry) -> LogEntry:
+def without_chain_hash(entry: LogEntry) -> LogEntry:
     """Return `entry` with the chain hash ``CHAIN_LOST``."""
     body = entry.row[: _FIXED.size] + CHAIN_LOST + entry.inline
     return decode(body + _CRC.pack(crc32c(body)), entry.payload)

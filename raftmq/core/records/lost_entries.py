@@ -73,7 +73,7 @@ class MissingRun:
         return self.indexes.start < self.trimmed_elsewhere_before
 
 
-def prospect_of(run: MissingRun) -> Prospect:
+def recovery_prospect(run: MissingRun) -> Prospect:
     if run.has_unreached_sources:
         return Prospect.UNREACHED
     if run.has_unproved_copies:
@@ -87,7 +87,7 @@ def permission_to_replace(run: MissingRun, named: range) -> Permission | None:
     """Return why `run` may be replaced, or None if it may not. An operator has given up the offsets in `named`."""
     if not run.is_applied:
         return None
-    is_lost = prospect_of(run) is Prospect.LOST
+    is_lost = recovery_prospect(run) is Prospect.LOST
     if not run.readable:
         return Permission.NO_RECORDS if is_lost or run.indexes.stop <= run.raft_start else None
     if is_lost and named.start <= run.readable.start and run.readable.stop <= named.stop:

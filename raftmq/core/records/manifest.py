@@ -84,7 +84,7 @@ class RemoteSegment:
     def decode(cls, row: bytes) -> RemoteSegment:
         return from_message(cls, storage_pb2.RemoteSegment.FromString(row))
 
-    def checked(self) -> RemoteSegment:
+    def validate(self) -> RemoteSegment:
         """Return this row. Raises ValueError if its fields contradict each other."""
         ends = [self.first_offset, *(at for span in self.hidden for at in (span.first, span.end)), self.next_offset]
         if not (
@@ -152,7 +152,7 @@ class Manifest:
         first = max(bisect_right(self._offsets, log_start), end - most)
         return [RemoteSegment.decode(row) for row in self._rows[first:end]]
 
-    def holding(self, offset: int) -> RemoteSegment | None:
+    def segment_containing(self, offset: int) -> RemoteSegment | None:
         segment = next(self.after_offset(offset), None)
         return segment if segment is not None and segment.first_offset <= offset else None
 
@@ -161,9 +161,11 @@ class Manifest:
         at = bisect_left(self._rows, wall_ms, key=lambda row: RemoteSegment.decode(row).last_wall_ms)
         return next(self._from(at), None)
 
-    def covers(self, log_start: Offset, disk_start: Offset) -> bool:
+    def covers_until(self, log_start: Offset, disk_start: Offset) -> bool:
         """Return whether the rows hold every readable record before `disk_start`."""
-        return log_start >= disk_start or (self.holding(log_start) is not None and self._offsets[-1] >= disk_start)
+        return log_start >= disk_start or (
+            self.segment_containing(log_start) is not None and self._offsets[-1] >= disk_start
+        )
 
     def is_garbage(self, first_index: int, name: str, raft_start: LogIndex) -> bool:
         """Return whether the object `name`, which begins at `first_index`, is not listed and never will be."""
@@ -246,7 +248,7 @@ class Manifest:
 
     def load(self, key: bytes, row: bytes) -> None:
         """Restore the next row, after the header. Raises ValueError or DecodeError."""
-        segment = RemoteSegment.decode(row).checked()
+        segment = RemoteSegment.decode(row).validate()
         follows = not self._rows or (
             self._indexes[-1] < segment.first_index and self._offsets[-1] <= segment.first_offset
         )

@@ -120,7 +120,7 @@ class PoisonEntry(Exception):
     """
 
 
-def poison(entry: LogEntry, reason: str) -> PoisonEntry:
+def poison_entry_error(entry: LogEntry, reason: str) -> PoisonEntry:
     return PoisonEntry(f"entry {entry.index} of term {entry.term} {reason}")
 
 
@@ -146,7 +146,7 @@ class StateMachine:
     This class is all that a replica knows of its state machine. The replica passes it each committed entry (`apply`),
     stores what has changed (`take_rows`), and loads that again (`load`). In return, the state machine says which
     entries may leave the log: those before `raft_start` are deleted, and those before `compaction_target` move into the
-    compacted segment. Records that are still readable then have to be in that segment, or `offloaded`.
+    compacted segment. Records that are still readable then have to be in that segment, or `offloaded_manifest`.
     """
 
     compaction_target: CompactionTarget | None = None
@@ -165,7 +165,7 @@ class StateMachine:
         """The newest wall-clock time stamp."""
         self.is_busy = False
         """Whether the last entry was expensive, or has left work behind. The caller should then let other tasks run,
-        and call `work` until this is false. That is optional: the next entry first does whatever is left.
+        and call `run_deferred_work` until this is false. That is optional: the next entry first does whatever is left.
         """
         self._loaded: list[tuple[StateKind, bytes, bytes]] = []
 
@@ -175,12 +175,12 @@ class StateMachine:
         return self.next_offset
 
     @property
-    def whole_from(self) -> Offset:
+    def uncompacted_from(self) -> Offset:
         """The offset from which the log has every record. Retention or log compaction may have removed earlier ones."""
         return self.log_start_offset
 
     @property
-    def offloaded(self) -> Manifest | None:
+    def offloaded_manifest(self) -> Manifest | None:
         """The segments of the log that are in the object store, or None if none was ever uploaded."""
         return None
 
@@ -203,15 +203,15 @@ class StateMachine:
         """Raise PoisonEntry if no kind of state machine may apply `entry` next. Every ``apply`` begins with this."""
         assert entry.index == self.applied_index + 1, f"entry {entry.index} cannot follow {self.applied_index}"
         if entry.is_placeholder:
-            raise poison(entry, "is a placeholder for a lost entry, whose effect is unknown")
+            raise poison_entry_error(entry, "is a placeholder for a lost entry, whose effect is unknown")
         if entry.log_tick < self.log_tick or entry.wall_ms < self.wall_ms:
-            raise poison(
+            raise poison_entry_error(
                 entry,
                 f"has a timestamp earlier than that of the previous entry: monotonic time {entry.log_tick} after "
                 f"{self.log_tick}, wall-clock time {entry.wall_ms} after {self.wall_ms}",
             )
 
-    def work(self) -> None:
+    def run_deferred_work(self) -> None:
         """Do a slice of the work that the last entry has left, and update `is_busy`. No row depends on that work."""
         self.is_busy = False
 
@@ -244,7 +244,7 @@ class StateMachine:
         with _as_corrupt_state():
             yield from self._finish_loading()
 
-    def loaded_from(self, kind: StateKind) -> bytes:
+    def first_key_to_load(self, kind: StateKind) -> bytes:
         """Return the first key of this kind that `load` needs, given the rows of all earlier kinds."""
         return b""
 

@@ -20,7 +20,7 @@ def compress(raw: bytes, level: int) -> bytes:
     return bytes(zstd.compress(raw, level))
 
 
-def declared(frame: bytes) -> tuple[int, int, int | None]:
+def frame_parameters(frame: bytes) -> tuple[int, int, int | None]:
     frame_info = zstd.get_frame_info(frame)
     if frame[:4] != _MAGIC:
         raise Error("a skippable frame has no content")
@@ -32,7 +32,7 @@ def declared(frame: bytes) -> tuple[int, int, int | None]:
     return frame_info.dictionary_id, window, frame_info.decompressed_size
 
 
-def framing(frame: bytes) -> tuple[int, bool]:
+def frame_layout(frame: bytes) -> tuple[int, bool]:
     descriptor = frame[4]
     window_bytes = 0 if descriptor & _SINGLE_SEGMENT else 1
     size_bytes = (1 - window_bytes, 2, 4, 8)[descriptor >> 6]

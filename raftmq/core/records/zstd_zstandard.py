@@ -12,7 +12,7 @@ def compress(raw: bytes, level: int) -> bytes:
     return zstandard.ZstdCompressor(level=level).compress(raw)
 
 
-def declared(frame: bytes) -> tuple[int, int, int | None]:
+def frame_parameters(frame: bytes) -> tuple[int, int, int | None]:
     """Return the dictionary id, the window size and the uncompressed size, if any, in a frame's header."""
     parameters = zstandard.get_frame_parameters(frame)
     return (
@@ -22,7 +22,7 @@ def declared(frame: bytes) -> tuple[int, int, int | None]:
     )
 
 
-def framing(frame: bytes) -> tuple[int, bool]:
+def frame_layout(frame: bytes) -> tuple[int, bool]:
     """Return the size of a valid frame's header, and whether a checksum follows the last block."""
     return zstandard.frame_header_size(frame), zstandard.get_frame_parameters(frame).has_checksum
 

@@ -11,7 +11,7 @@ from raftmq.common.ids import LogIndex, ProducerId, WallMs
 from raftmq.core.consumer_groups.commands import key_from_proto, key_to_proto
 from raftmq.core.raft.types import EntryKind
 from raftmq.core.records.log_entry import LogEntry
-from raftmq.core.records.state_machine import PoisonEntry, StateKind, StateMachine, parse_strictly, poison
+from raftmq.core.records.state_machine import PoisonEntry, StateKind, StateMachine, parse_strictly, poison_entry_error
 from raftmq.core.transactions import commands, transaction
 from raftmq.core.transactions.commands import Change
 from raftmq.core.transactions.transaction import End, Moment, State, Transaction
@@ -92,13 +92,13 @@ class TransactionsMachine(StateMachine):
         """
         self._check_next(entry)
         if entry.kind is EntryKind.DATA or entry.base_offset:
-            raise poison(entry, "holds records, which are not allowed in a transaction coordinator's log")
+            raise poison_entry_error(entry, "holds records, which are not allowed in a transaction coordinator's log")
         command = None
         if entry.kind is EntryKind.COMMAND:
             try:
                 command = commands.decode(entry.inline, entry.version)
             except PoisonEntry as error:
-                raise poison(entry, f"holds {error}") from None
+                raise poison_entry_error(entry, f"holds {error}") from None
         # Nothing below can fail.
         results: list[Result] = []
         now = Moment(entry.log_tick, entry.wall_ms)

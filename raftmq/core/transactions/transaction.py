@@ -136,7 +136,7 @@ def take_over(
         raise FencedProducer("another process has taken over this transactional id", field="producer_id")
     if current.state is State.OPEN or current.state.is_ending:
         raise NotReady("the previous transaction is still being committed or aborted", retry_after_ms=RETRY_MS)
-    producer_id, epoch = _after(current.producer_id, current.epoch, new_id)
+    producer_id, epoch = _bump_epoch(current.producer_id, current.epoch, new_id)
     if not goes_on:
         # A fenced producer that repeats its last commit or abort must not learn the new epoch, or it would continue
         # with it.
@@ -193,7 +193,7 @@ def end(current: Transaction, asked: End, new_id: ProducerId, now: Moment, *, ke
         expect_user(current, asked.producer_id, asked.epoch)
         if current.state.is_ending:  # this one is empty, and the previous one is still notifying its participants
             raise NotReady("the previous transaction is still being committed or aborted", retry_after_ms=RETRY_MS)
-    return _decided(current, asked.commit, new_id, now, keep_epoch=keep_epoch, number=asked.number)
+    return _with_decision(current, asked.commit, new_id, now, keep_epoch=keep_epoch, number=asked.number)
 
 
 def next_number(transaction: Transaction, *, may_begin: bool) -> int:
@@ -210,7 +210,7 @@ def next_number(transaction: Transaction, *, may_begin: bool) -> int:
 
 def abort(current: Transaction, new_id: ProducerId, now: Moment) -> Transaction:
     """Abort the open transaction and fence its producer. Nothing changes if none is open."""
-    return _decided(current, False, new_id, now, keep_epoch=False) if current.state is State.OPEN else current
+    return _with_decision(current, False, new_id, now, keep_epoch=False) if current.state is State.OPEN else current
 
 
 def finish(current: Transaction, last: End, now: Moment) -> Transaction:
@@ -230,7 +230,7 @@ def expect_user(transaction: Transaction, producer_id: int, epoch: int) -> None:
         )
 
 
-def _decided(
+def _with_decision(
     current: Transaction, commit: bool, new_id: ProducerId, now: Moment, *, keep_epoch: bool, number: int = 0
 ) -> Transaction:
     is_empty = current.state is not State.OPEN
@@ -240,7 +240,7 @@ def _decided(
         state = State.COMMITTING if commit else State.ABORTING
     after = current.epoch if keep_epoch else current.epoch + 1
     producer_id, epoch = (
-        (current.producer_id, current.epoch) if keep_epoch else _after(current.producer_id, current.epoch, new_id)
+        (current.producer_id, current.epoch) if keep_epoch else _bump_epoch(current.producer_id, current.epoch, new_id)
     )
     last = End(current.producer_id, current.epoch, commit, after, number)
     return replace(
@@ -249,7 +249,7 @@ def _decided(
     )  # fmt: skip
 
 
-def _after(producer_id: ProducerId, epoch: int, new_id: ProducerId) -> tuple[ProducerId, int]:
+def _bump_epoch(producer_id: ProducerId, epoch: int, new_id: ProducerId) -> tuple[ProducerId, int]:
     """Bump the producer epoch, or switch to `new_id` at epoch 0 if the epochs are used up, and return (id, epoch). The
     highest epoch is reserved for the old id's last transaction marker.
     """

@@ -71,7 +71,7 @@ class MetadataLog:
     def next_index(self) -> LogIndex:
         return LogIndex(self._machine.applied_index + 1)
 
-    def take(self, part: SnapshotPart) -> None:
+    def apply_part(self, part: SnapshotPart) -> None:
         """Apply the next part of the backup's metadata file: a piece of a snapshot, or log entries. Raises
         CorruptEntry, or PoisonEntry for entries that this version does not understand.
         """
@@ -90,9 +90,9 @@ class MetadataLog:
         if isinstance(part, SnapshotEnd):
             self._snapshot_end = part  # It can only be checked after the entries.
         elif isinstance(part, SnapshotState):
-            self.state_ops += snapshot.take(part)
+            self.state_ops += snapshot.accept_part(part)
         else:
-            snapshot.take(part)
+            snapshot.accept_part(part)
         if self._snapshot_end is not None and snapshot.next_index > snapshot.meta.index:
             snapshot.take_end(self._snapshot_end)
             assert isinstance(snapshot.machine, MetadataMachine)
@@ -172,7 +172,7 @@ def open_backup(directory: Path, topics: Container[str] | None = None) -> Backup
     metadata = MetadataLog()
     try:
         for part in read_parts(directory, manifest.files[0]):
-            metadata.take(part)
+            metadata.apply_part(part)
     except CorruptEntry as error:
         raise DamagedBackup(f"the metadata is damaged: {error}") from error
     except PoisonEntry as error:
@@ -229,7 +229,7 @@ class PartitionParts:
         else:
             raise DamagedBackup(f"{self._name} has no complete snapshot")
         self._head = head
-        with _naming(self._name):
+        with _report_damage_in(self._name):
             self.snapshot = IncomingSnapshot(generation, head, partial(new_machine, held.topic.kind))
 
     def final_machine(self) -> AnyMachine:
@@ -244,17 +244,17 @@ class PartitionParts:
         for part in self._parts:
             if not isinstance(part, SnapshotSegment | SnapshotEntries):
                 raise DamagedBackup(f"{self._name}: expected a log entry, but found another kind of data")
-            with _naming(self._name):
+            with _report_damage_in(self._name):
                 if self._held.lost and isinstance(part, SnapshotEntries):
-                    ops = self.snapshot.take(SnapshotEntries(tuple(gaps.take(part.entries))))
+                    ops = self.snapshot.accept_part(SnapshotEntries(tuple(gaps.take(part.entries))))
                 else:
-                    ops = self.snapshot.take(part)
+                    ops = self.snapshot.accept_part(part)
             yield ops
         for state in self._state:
-            with _naming(self._name):
-                ops = self.snapshot.take(state)
+            with _report_damage_in(self._name):
+                ops = self.snapshot.accept_part(state)
             yield ops
-        with _naming(self._name):
+        with _report_damage_in(self._name):
             self.snapshot.take_end(self._end)
         if not self._head.base and self.snapshot.machine.log_start_offset < self._head.anchor.offset:
             raise DamagedBackup(f"{self._name}: the backup lacks the records that were in the object store")
@@ -320,7 +320,7 @@ def read_machine(directory: Path, held: PartitionContents) -> LogMachine:
 
 
 @contextmanager
-def _naming(name: str) -> Iterator[None]:
+def _report_damage_in(name: str) -> Iterator[None]:
     """Convert CorruptEntry to DamagedBackup, and prefix the error message with `name`."""
     try:
         yield

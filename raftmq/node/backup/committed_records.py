@@ -8,7 +8,7 @@ from google.protobuf.message import DecodeError
 
 from raftmq.common.ids import Offset, ProducerId
 from raftmq.core.partition.state_machine import PartitionMachine
-from raftmq.core.partition.transactions import Aborted, BatchFilter
+from raftmq.core.partition.transactions import AbortedTransaction, BatchFilter
 from raftmq.core.raft.types import EntryKind
 from raftmq.core.records.batch import FLAG_COMMIT, FLAG_CONTROL, FLAG_TRANSACTIONAL, open_records
 from raftmq.core.records.compacted_segment import CorruptSegment, SegmentRow, WholeBatch, decode_kept
@@ -42,19 +42,19 @@ def committed_records(
                 log_from = max(start, SegmentRow.decode(part.base).before)
             elif isinstance(part, SnapshotSegment):
                 for offset, value in part.records:
-                    yield from _kept(offset, value, on_malformed) if offset >= start else ()
+                    yield from _decode_kept_records(offset, value, on_malformed) if offset >= start else ()
     except (CorruptSegment, DecodeError) as error:
         raise DamagedBackup(f"{held.name}: {error}") from error
-    visible = BatchFilter(_aborted(backup, held, outcomes))
+    visible = BatchFilter(_aborted_transactions(backup, held, outcomes))
     for entry in read_entries(backup.directory, held):
         if entry.kind is EntryKind.DATA and entry.next_offset > log_from:
             header = types_pb2.BatchHeader.FromString(entry.inline)
-            if visible.passes(header, entry.base_offset):
+            if visible.is_visible(header, entry.base_offset):
                 batch = _batch(header, entry.payload, entry.base_offset, entry.wall_ms, on_malformed)
                 yield from (placed for placed in batch if placed[0] >= log_from)
 
 
-def _kept(offset: int, value: bytes, on_malformed: OnMalformed) -> list[Placed]:
+def _decode_kept_records(offset: int, value: bytes, on_malformed: OnMalformed) -> list[Placed]:
     kept = decode_kept(value)
     if not isinstance(whole := kept.content, WholeBatch):
         return [(offset, kept.wall_ms, types_pb2.Record.FromString(whole))]
@@ -73,7 +73,7 @@ def _batch(
     return [(at, wall_ms, record) for at, record in zip(record_offsets(header, records, base), records, strict=True)]
 
 
-def _aborted(backup: Backup, held: PartitionContents, outcomes: Outcomes) -> Iterator[Aborted]:
+def _aborted_transactions(backup: Backup, held: PartitionContents, outcomes: Outcomes) -> Iterator[AbortedTransaction]:
     """Yield the transactions that the log aborts, and then the open ones that a restore would abort.
 
     The state's list of aborted transactions would not do, because it omits those that the tail has compacted.
@@ -97,9 +97,9 @@ def _aborted(backup: Backup, held: PartitionContents, outcomes: Outcomes) -> Ite
         producer_id = ProducerId(header.producer_id)
         if header.flags & FLAG_CONTROL:
             if (offset := first.pop(producer_id, None)) is not None and not header.flags & FLAG_COMMIT:
-                yield Aborted(producer_id, offset, entry.base_offset)
+                yield AbortedTransaction(producer_id, offset, entry.base_offset)
         elif header.flags & FLAG_TRANSACTIONAL:
             first.setdefault(producer_id, entry.base_offset)
     for producer_id, offset in first.items():
         if (held.key, producer_id) not in outcomes.commits:
-            yield Aborted(producer_id, offset, end)
+            yield AbortedTransaction(producer_id, offset, end)

@@ -56,8 +56,8 @@ from raftmq.core.transactions.transaction import State, Transaction
 from raftmq.node.backup.transaction_progress import (
     Participant,
     Phase,
-    Position,
-    Step,
+    TransactionBoundary,
+    TransactionStep,
     coordinator_steps,
     group_step,
     participant_steps,
@@ -71,7 +71,7 @@ from raftmq.v1 import types_pb2
 class _LoggedStep:
     index: LogIndex
     producer_id: ProducerId
-    step: Step
+    step: TransactionStep
     participant: Participant = ""
 
 
@@ -79,7 +79,7 @@ class Tail:
     """The entries of one log that follow its state snapshot. It replays them and records where transactional writes,
     commits and offset commits occur, so that the backup can end between transactions.
 
-    `stage` is the log's place in the order of reading (``job.in_stages``). `machine` is modified.
+    `stage` is the log's place in the order of reading (``job.split_into_stages``). `machine` is modified.
     """
 
     def __init__(self, key: TopicPartition, stage: int, machine: LogMachine) -> None:
@@ -100,9 +100,9 @@ class Tail:
         """Each last stable offset of a partition, with the index at which it was reached."""
         self.last_plain_batch = self.start
         """The index of the last batch outside of transactions. Dead letters arrive in such batches."""
-        self.producers: dict[ProducerId, Step] = {}
+        self.producers: dict[ProducerId, TransactionStep] = {}
         """The latest step of each producer that a transaction coordinator knows."""
-        self.enlisted: dict[ProducerId, dict[Position, frozenset[Participant]]] = {}
+        self.enlisted: dict[ProducerId, dict[TransactionBoundary, frozenset[Participant]]] = {}
         """The participants of a coordinator's transactions, by the position at which each transaction started."""
         for participant, producer_id, step in participant_steps(machine, key):
             self._note(producer_id, step, participant)
@@ -135,7 +135,7 @@ class Tail:
             for name, producer_id in self.machine.producers:
                 if (group := self.machine.groups.get(name)) is not None:
                     offsets = [(key, committed.position) for key, committed in group.offsets.items()]
-                    offsets += group.pending.of(producer_id).items()
+                    offsets += group.pending.for_producer(producer_id).items()
                     self.offsets += [(self.start, key, position.offset) for key, position in offsets]
         elif isinstance(self.machine, PartitionMachine) and self.machine.queues:
             self.routed.append(self.start)
@@ -175,10 +175,10 @@ class Tail:
                 continue
             position, _ = group_step(machine, name, change.producer_id)
             if isinstance(change, group_commands.Commit):
-                self._note(change.producer_id, Step(position, Phase.WROTE), name)
+                self._note(change.producer_id, TransactionStep(position, Phase.WROTE), name)
                 self.offsets += [(entry.index, key, committed.offset) for key, committed in change.offsets]
             else:
-                self._note(change.producer_id, Step(position, Phase.MARKED), name)
+                self._note(change.producer_id, TransactionStep(position, Phase.MARKED), name)
 
     def _note_row(self, row: Transaction) -> None:
         steps = coordinator_steps(row)
@@ -188,16 +188,18 @@ class Tail:
                 self._note(producer_id, step)
         epoch, number = steps[row.producer_id].position
         if row.state is State.OPEN or (row.state.is_ending and number):
-            start = Position(epoch, number - row.state.is_ending)
+            start = TransactionBoundary(epoch, number - row.state.is_ending)
             self.enlisted.setdefault(row.producer_id, {})[start] = participants(row)
 
-    def _note(self, producer_id: ProducerId, step: Step, participant: Participant = "") -> None:
+    def _note(self, producer_id: ProducerId, step: TransactionStep, participant: Participant = "") -> None:
         self.steps.append(_LoggedStep(self.machine.applied_index, producer_id, step, participant))
         if step.phase is Phase.WROTE:
             self.writes.setdefault((producer_id, participant), []).append(self.steps[-1])
         elif step.phase is Phase.MARKED and step.position.number:
             for write in self.writes.pop((producer_id, participant), ()):
-                write.step = Step(Position(step.position.epoch, step.position.number - 1), Phase.WROTE)
+                write.step = TransactionStep(
+                    TransactionBoundary(step.position.epoch, step.position.number - 1), Phase.WROTE
+                )
 
 
 class ConsistentCut:
@@ -206,7 +208,7 @@ class ConsistentCut:
 
     def __init__(self) -> None:
         self.tails: dict[TopicPartition, Tail] = {}
-        self._frontier: dict[ProducerId, Step] = {}
+        self._frontier: dict[ProducerId, TransactionStep] = {}
         """The latest step of each producer in the cut."""
         self._required: dict[TopicPartition, set[int]] = {}
         """The offsets that rule 2 requires, and that no tail has reached yet."""
@@ -261,7 +263,7 @@ class ConsistentCut:
                 candidates = starts.get(write.producer_id, [])
                 for at in range(bisect_left(candidates, bound), bisect_left(candidates, (bound.epoch + 1, 0))):
                     if write.participant in enlisted[write.producer_id][candidates[at]]:
-                        write.step = Step(candidates[at], Phase.WROTE)
+                        write.step = TransactionStep(candidates[at], Phase.WROTE)
                         break
             tail.writes.clear()
 

@@ -48,7 +48,7 @@ class Destination(Protocol):
     """Receives one backup. A new copy of a group replaces any copy of it that the same backup has started."""
 
     def begin(self) -> None: ...
-    def earlier(self, group: GroupId) -> EarlierCopy | None: ...
+    def earlier_copy(self, group: GroupId) -> EarlierCopy | None: ...
     def create(self, group: GroupId, *, is_tail: bool = False) -> Copy: ...
     def discard(self, group: GroupId, *, is_tail: bool = False) -> None: ...
 
@@ -68,7 +68,7 @@ class DirectoryDestination:
     def begin(self) -> None:
         file_format.begin(self._directory)
 
-    def earlier(self, group: GroupId) -> None:
+    def earlier_copy(self, group: GroupId) -> None:
         return None
 
     def create(self, group: GroupId, *, is_tail: bool = False) -> Copy:

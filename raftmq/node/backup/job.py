@@ -50,7 +50,7 @@ from raftmq.node.backup.partition_task import (
     TailCopy,
     Unreadable,
 )
-from raftmq.node.backup.stages import in_stages, with_added
+from raftmq.node.backup.stages import split_into_stages, with_added
 from raftmq.node.io_interfaces import (
     SnapshotEnd,
     SnapshotEntries,
@@ -84,7 +84,7 @@ ROUNDS_MAX = 100
 """How many times the backup reads the tails of all logs before it gives up on a consistent cut."""
 
 
-class Source(Protocol):
+class BackupSource(Protocol):
     """The interface for reading from the cluster that is backed up. ``raftmq.client.cluster.Backups`` implements it.
     `node_id` 0 means any node."""
 
@@ -124,7 +124,7 @@ class BackupJob:
     """A backup in progress, written to an empty directory or another `Destination`. `on_progress` is called with each
     update of the progress."""
 
-    source: Source
+    source: BackupSource
     destination: Path | Destination
     now_ms: Callable[[], int]
     on_progress: Callable[[BackupProgress], None] = lambda _: None
@@ -157,12 +157,12 @@ class BackupJob:
         began_ms = self.now_ms()
         metadata = self._out.create(CONTROLLER_GROUP)
         metadata = await self._read_metadata(metadata)
-        stages = in_stages(self._metadata.image)
+        stages = split_into_stages(self._metadata.image)
         wanted = [partition for stage in stages for partition in stage]
         while stages:
             self.progress.partitions = len(wanted)
             had_coordinators = self._uses_transactions
-            has_moved = await self._take(stages, wanted)
+            has_moved = await self._back_up_stages(stages, wanted)
             metadata = await self._read_metadata(metadata)
             # Transactions in the cut may have written to topics that were created since the metadata was last read.
             with_new_topics = has_moved or self._uses_transactions != had_coordinators
@@ -191,7 +191,7 @@ class BackupJob:
         await self._out.end(manifest)
         return manifest
 
-    async def _take(self, stages: Sequence[Sequence[PartitionTask]], wanted: Sequence[PartitionTask]) -> bool:
+    async def _back_up_stages(self, stages: Sequence[Sequence[PartitionTask]], wanted: Sequence[PartitionTask]) -> bool:
         """Back up the lists of partitions in `stages`, one list after another, and choose where each log in `wanted`
         ends so that no transaction is split. Return whether more log entries had to be read for that.
         """
@@ -199,12 +199,14 @@ class BackupJob:
             await self._take_states(stage)
         has_moved = await self._find_cut(wanted)
         # The logs of transaction coordinators are soon truncated, and a later state would make all tails longer.
-        await each([task for task in wanted if task.topic.kind is TopicKind.TRANSACTIONS], self._take_log, self.at_once)
+        await for_each_limited(
+            [task for task in wanted if task.topic.kind is TopicKind.TRANSACTIONS], self._copy_log, self.at_once
+        )
         is_retaken = False
         for stage in stages:
             if is_retaken:
                 await self._take_states([task for task in stage if task.topic.kind is not TopicKind.TRANSACTIONS])
-            is_retaken = any(await each(stage, self._take_log, self.at_once)) or is_retaken
+            is_retaken = any(await for_each_limited(stage, self._copy_log, self.at_once)) or is_retaken
         return await self._find_cut(wanted) or has_moved
 
     # -- metadata ----------------------------------------------------------------------------------------------------
@@ -227,17 +229,17 @@ class BackupJob:
                 entries = await self._read(CONTROLLER_GROUP, log.next_index, last)
                 if any(entry.is_placeholder for entry in entries):
                     break  # Only the state has the effect of a lost entry.
-                yield log, _take_metadata(log, SnapshotEntries(entries))
+                yield log, _apply_metadata_part(log, SnapshotEntries(entries))
         if log.next_index > last:
             return
         log = MetadataLog()
         async for data in self.source.read_state(CONTROLLER_GROUP, last, 0):
             self._read_bytes(len(data))
-            yield log, _take_metadata(log, _decoded(data))
+            yield log, _apply_metadata_part(log, _decode_snapshot_part(data))
         if log.next_index <= last:
             raise Unavailable("a node sent an incomplete snapshot of the metadata")
 
-    async def _follow_moves(self, tasks: Iterable[PartitionTask]) -> None:
+    async def _refresh_locations(self, tasks: Iterable[PartitionTask]) -> None:
         """Look up where the replicas are now. A drain may have moved all of them since the backup began.
 
         The backup's own copy of the metadata is left alone, because the choice of the cut depends on it.
@@ -260,7 +262,7 @@ class BackupJob:
         missing = list[MissingPartition]()
         for task in wanted:
             if task.group not in image.groups:
-                self._enter(task, Gone())
+                self._set_state(task, Gone())
             elif not isinstance(task.state, Copied):
                 problem = task.state.problem if isinstance(task.state, Unreadable) else NOT_THERE
                 missing.append(MissingPartition(task.group, task.topic.name, task.partition.partition, problem))
@@ -270,7 +272,7 @@ class BackupJob:
 
     # -- partitions --------------------------------------------------------------------------------------------------
 
-    def _enter(self, task: PartitionTask, state: State) -> None:
+    def _set_state(self, task: PartitionTask, state: State) -> None:
         before = task.state
         task.state = state
         self.progress.states += isinstance(state, StateRead | Copied) - isinstance(before, StateRead | Copied)
@@ -284,9 +286,9 @@ class BackupJob:
         until = inf
         while True:
             for task in left:
-                self._enter(task, Pending())
+                self._set_state(task, Pending())
             ends = await self._find_ends(left)
-            await each(ends.items(), lambda task_and_end: self._take_state(*task_and_end), self.at_once)
+            await for_each_limited(ends.items(), lambda task_and_end: self._take_state(*task_and_end), self.at_once)
             # The time counts from the first failure, because a slow destination can make the first attempt long.
             left = [task for task in left if isinstance(task.state, Unreadable)]
             until = min(until, now() + TIMEOUT_S)
@@ -295,7 +297,7 @@ class BackupJob:
             if not left or now() >= until:
                 return
             await asyncio.sleep(STATE_PAUSE_S)
-            await self._follow_moves(left)
+            await self._refresh_locations(left)
 
     async def _find_ends(self, stage: Sequence[PartitionTask]) -> dict[PartitionTask, _LogEnd]:
         """Request the log ends in bulk, and then separately for each partition that the answer leaves out. Partitions
@@ -304,7 +306,7 @@ class BackupJob:
         log_ends: Mapping[int, tuple[int, bytes]] = {}
         with suppress(RaftmqError):  # Older nodes lack the method. Other errors recur in the separate requests.
             log_ends = await self.source.log_ends([task.group for task in stage])
-        ends = await each(stage, lambda task: self._find_end(task, log_ends.get(task.group)), ENDS_AT_ONCE)
+        ends = await for_each_limited(stage, lambda task: self._find_end(task, log_ends.get(task.group)), ENDS_AT_ONCE)
         return {task: end for task, end in zip(stage, ends, strict=True) if end is not None}
 
     async def _find_end(self, task: PartitionTask, known_end: tuple[int, bytes] | None) -> _LogEnd | None:
@@ -314,9 +316,9 @@ class BackupJob:
             await self.source.learn(task.nodes)
         except TimeoutError:
             nodes = ", ".join(map(str, sorted(task.nodes)))
-            self._enter(task, Unreadable(f"it has no leader; its replicas are on node {nodes}"))
+            self._set_state(task, Unreadable(f"it has no leader; its replicas are on node {nodes}"))
         except RaftmqError as error:
-            self._enter(task, _after(error))
+            self._set_state(task, _state_after_error(error))
         else:
             return _LogEnd(LogIndex(index), chain)
         return None
@@ -324,7 +326,7 @@ class BackupJob:
     async def _take_state(self, task: PartitionTask, end: _LogEnd) -> None:
         """Read the partition's state from any replica that has every record acknowledged so far. The preferred leader
         is asked last."""
-        earlier = self._out.earlier(task.group) if task.may_extend else None
+        earlier = self._out.earlier_copy(task.group) if task.may_extend else None
         if earlier is not None and await self._logs.can_fill_gap(task.group, earlier):
             earlier = None
             task.may_extend = False
@@ -342,7 +344,7 @@ class BackupJob:
                     state = Unreadable(error.message)
         if not isinstance(state, Unreadable):
             self._cut_ms = max(self._cut_ms, self.now_ms())
-        self._enter(task, state)
+        self._set_state(task, state)
 
     async def _state_from(
         self, task: PartitionTask, at_least: LogIndex, node: NodeId, earlier: EarlierCopy | None
@@ -351,7 +353,7 @@ class BackupJob:
         end: SnapshotEnd | None = None
         async with aclosing(self.source.read_state(task.group, at_least, node)) as stream:
             first = await anext(stream, None)
-            if first is None or not isinstance(head := _decoded(first), SnapshotHead):
+            if first is None or not isinstance(head := _decode_snapshot_part(first), SnapshotHead):
                 raise Unavailable(f"node {node} sent a snapshot without a header")
             earlier = earlier if earlier is not None and _can_extend(earlier, head) else None
             file = self._out.create(task.group) if earlier is None else earlier.extend()
@@ -360,9 +362,9 @@ class BackupJob:
             await file.add(head)
             self._read_bytes(len(first))
             async for data in stream:
-                match part := _decoded(data):
+                match part := _decode_snapshot_part(data):
                     case SnapshotSegment() | SnapshotEntries() if log is not None:
-                        _checked(log, part)
+                        _append_checked_part(log, part)
                     case SnapshotState():
                         digest.add(part.rows)
                         self._has_paged_state |= any(kind in VERSION_14_KINDS for kind, _, _ in part.rows)
@@ -381,20 +383,20 @@ class BackupJob:
             raise DataLoss("the log entries received for a partition's backup do not end where its snapshot ends")
         return Copied(file, head, file.finish(task.topic.name, task.partition.partition, last))
 
-    async def _take_log(self, task: PartitionTask) -> bool:
+    async def _copy_log(self, task: PartitionTask) -> bool:
         """Copy a partition's log up to the index of its state snapshot. Returns whether the snapshot had to be read
         again."""
         for taken in range(RETAKEN_MAX):
             if isinstance(task.state, StateRead):
                 try:
-                    self._enter(task, await self._logs.copy(task, task.state) or Pending())
+                    self._set_state(task, await self._logs.copy(task, task.state) or Pending())
                 except RaftmqError as error:
-                    self._enter(task, _after(error))
+                    self._set_state(task, _state_after_error(error))
             if not isinstance(task.state, Pending):
                 return taken > 0
             await self._take_states([task])
         problem = "retention deletes its oldest records faster than they can be copied: increase the retention"
-        self._enter(task, Unreadable(problem))
+        self._set_state(task, Unreadable(problem))
         return True
 
     # -- the consistent cut ------------------------------------------------------------------------------------------
@@ -416,7 +418,7 @@ class BackupJob:
             return False
         for _ in range(ROUNDS_MAX):
             for stage in sorted({task.stage for task in wanted}):
-                await self._take_tails([task for task in wanted if task.stage == stage and task.is_readable])
+                await self._copy_tails([task for task in wanted if task.stage == stage and task.is_readable])
             self._track(wanted)
             self._cut_ms = max(self._cut_ms, self.now_ms())
             if self._cut.advance(has_all_coordinators=_has_all_coordinators(wanted)):
@@ -432,7 +434,7 @@ class BackupJob:
         tails = [_tail(task).tail for task in wanted if task.is_readable]
         self._cut.tails = {tail.key: tail for tail in tails}
 
-    async def _take_tails(self, stage: Sequence[PartitionTask]) -> None:
+    async def _copy_tails(self, stage: Sequence[PartitionTask]) -> None:
         """Read the new entries of these partitions, up to the current end of each log. If that fails for a partition,
         for example because its log was truncated past the entries read so far, start it over with a new state snapshot.
         """
@@ -440,15 +442,15 @@ class BackupJob:
         copied = dict(
             zip(
                 ends,
-                await each(ends.items(), lambda task_and_end: self._copy_tail(*task_and_end), self.at_once),
+                await for_each_limited(ends.items(), lambda task_and_end: self._copy_tail(*task_and_end), self.at_once),
                 strict=True,
             )
         )
         failed = [task for task in stage if not (copied.get(task) or isinstance(task.state, Gone))]
         for task in failed:
-            self._enter(task, Pending())
+            self._set_state(task, Pending())
         await self._take_states(failed)
-        await each(failed, self._take_log, self.at_once)
+        await for_each_limited(failed, self._copy_log, self.at_once)
         for task in failed:
             if task.is_readable:
                 _tail(task).tail.assume_dependencies()
@@ -495,22 +497,22 @@ class BackupJob:
     async def _read(self, group: GroupId, first: LogIndex, last: LogIndex) -> tuple[LogEntry, ...]:
         data, start = await self.source.read_log(group, first, last)
         self._read_bytes(len(data))
-        return () if start > first else entries_in(data, group, first)
+        return () if start > first else decode_entries(data, group, first)
 
     def _read_bytes(self, count: int) -> None:
         self.progress.bytes += count
         self.on_progress(self.progress)
 
 
-def entries_in(data: bytes, group: int, first: int) -> tuple[LogEntry, ...]:
-    """Decode the result of ``Source.read_log``. Raises DataLoss if it has no entries."""
-    part = _decoded(data)
+def decode_entries(data: bytes, group: int, first: int) -> tuple[LogEntry, ...]:
+    """Decode the result of ``BackupSource.read_log``. Raises DataLoss if it has no entries."""
+    part = _decode_snapshot_part(data)
     if not isinstance(part, SnapshotEntries) or not part.entries:
         raise DataLoss(f"a node sent no entries of Raft group {group} from index {first}")
     return part.entries
 
 
-def _after(error: RaftmqError) -> Gone | Unreadable:
+def _state_after_error(error: RaftmqError) -> Gone | Unreadable:
     return Gone() if isinstance(error, NotFound) else Unreadable(error.message)
 
 
@@ -535,15 +537,15 @@ def _has_all_coordinators(wanted: Iterable[PartitionTask]) -> bool:
     return all(task.is_readable for task in wanted if task.topic.kind is TopicKind.TRANSACTIONS)
 
 
-def _take_metadata(log: MetadataLog, part: SnapshotPart) -> SnapshotPart:
+def _apply_metadata_part(log: MetadataLog, part: SnapshotPart) -> SnapshotPart:
     try:
-        log.take(part)
+        log.apply_part(part)
     except CorruptEntry as error:
         raise DataLoss(f"a node sent damaged metadata: {error}") from error
     return part
 
 
-def _decoded(data: bytes) -> SnapshotPart:
+def _decode_snapshot_part(data: bytes) -> SnapshotPart:
     """Decode one snapshot chunk received from a node. Malformed data raises DataLoss, because the transport detects
     damage in transit, so the node must have sent it that way.
     """
@@ -553,25 +555,25 @@ def _decoded(data: bytes) -> SnapshotPart:
         raise DataLoss(f"a node sent unreadable data: {error}") from error
 
 
-def _checked(log: IncomingSnapshot[PartitionMachine], part: SnapshotPart) -> None:
+def _append_checked_part(log: IncomingSnapshot[PartitionMachine], part: SnapshotPart) -> None:
     """Add a chunk of entries to the copy of a partition's log. Raises DataLoss if the entries do not continue that
     log.
     """
     try:
-        log.take(part)
+        log.accept_part(part)
     except CorruptEntry as error:
         raise DataLoss(str(error)) from error
 
 
-async def each(items: Iterable[T], work: Callable[[T], Awaitable[R]], at_once: int) -> list[R]:
+async def for_each_limited(items: Iterable[T], work: Callable[[T], Awaitable[R]], at_once: int) -> list[R]:
     """Call `work` for each item, at most `at_once` at a time. The first error cancels the others."""
     room = asyncio.Semaphore(at_once)
 
-    async def worked(item: T) -> R:
+    async def work_with_slot(item: T) -> R:
         async with room:
             return await work(item)
 
-    tasks = [asyncio.create_task(worked(item)) for item in items]
+    tasks = [asyncio.create_task(work_with_slot(item)) for item in items]
     try:
         return await asyncio.gather(*tasks)
     finally:

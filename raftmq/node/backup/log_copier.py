@@ -78,7 +78,7 @@ class LogCopier:
             if isinstance(entries_or_loss, Mapping):
                 if int(entries_or_loss["lost_last_index"]) >= last:
                     return None
-                await self._pass_loss(task, state, at, entries_or_loss, lost)
+                await self._salvage_lost_object(task, state, at, entries_or_loss, lost)
             elif not entries_or_loss:
                 task.may_extend &= earlier is None or not head.base  # Only a whole copy holds back compaction.
                 return None
@@ -117,7 +117,7 @@ class LogCopier:
             self._failed_at[group] = first
             raise
 
-    async def _pass_loss(
+    async def _salvage_lost_object(
         self, task: PartitionTask, state: StateRead, at: _Position, loss: Mapping[str, str], lost: list[LostRecords]
     ) -> None:
         """Salvage the next entries of a lost object. If there are none, add the rest of the object to `lost`."""

@@ -46,7 +46,7 @@ PART_BYTES = 1024 * 1024
 
 
 class DiskSource:
-    """Reads a stopped node's data directory as the source of a backup (``job.Source``), without modifying it."""
+    """Reads a stopped node's data directory as the source of a backup (``job.BackupSource``), without modifying it."""
 
     def __init__(self, database: Database, logs: StoreReader) -> None:
         self._database = database
@@ -87,14 +87,14 @@ class DiskSource:
             machine.apply(entry)
         _, membership = row.memberships[-1]
         meta = SnapshotMeta(end.index, end.term, membership)
-        (base,) = self._logs.held_values(row.generation, [ROW])
+        (base,) = self._logs.compacted_values(row.generation, [ROW])
         if base is None and machine.log_start_offset < row.anchor.offset:
             raise PreconditionFailed(
                 f"its records before offset {row.anchor.offset} are in the object store, which only nodes can read"
             )
         head = SnapshotHead(meta, end.chain, row.raft_start, row.anchor, row.raft_start, base or b"")
         yield encode_part(head).SerializeToString()
-        for part in OutgoingSnapshot(row.generation, head, self._rows_of(machine, row)).ending():
+        for part in OutgoingSnapshot(row.generation, head, self._rows_of(machine, row)).state_parts():
             yield encode_part(part).SerializeToString()
         if base is None and group_id != CONTROLLER_GROUP:
             return
@@ -131,7 +131,7 @@ class DiskSource:
 
 
 @contextmanager
-def opened(path: Path) -> Iterator[DiskSource]:
+def open_data_directory(path: Path) -> Iterator[DiskSource]:
     """Open the data directory of a stopped node. Raises StorageRefused, StorageError."""
     if not path.is_dir():
         raise StorageRefused(f"there is no directory {path}")

@@ -38,7 +38,7 @@ SCHEMA = pa.schema(
 
 
 @dataclass(slots=True)
-class Exported:
+class ExportResult:
     """The result of an export."""
 
     outcomes: Outcomes
@@ -51,7 +51,7 @@ class Exported:
 
 def export_topic(
     backup: Backup, topic: str, path: Path, on_progress: Callable[[int], None] = lambda _: None
-) -> Exported:
+) -> ExportResult:
     """Write the committed records of `topic` to `path`, which appears only once it is complete.
 
     `on_progress` is called with the number of records so far. Raises NoBackup, DamagedBackup and OSError.
@@ -62,7 +62,7 @@ def export_topic(
         raise NoBackup(f"the backup has no topic {topic!r}: 'raftmq verify' lists its topics")
     if backup.metadata.image.topics[topic].kind is not TopicKind.RECORDS:
         raise NoBackup(f"{topic} is an internal topic, and has no records to export")
-    result = Exported(resolve(backup), missing)
+    result = ExportResult(resolve(backup), missing)
 
     def rows() -> Iterator[tuple[int, Placed]]:
         for held in partitions:

@@ -18,7 +18,7 @@ from raftmq.core.metadata.image import TopicRecord
 from raftmq.core.partition import commands as partitions
 from raftmq.core.partition.state_machine import PartitionMachine
 from raftmq.core.raft.types import EntryKind
-from raftmq.core.records.batch import transaction_end
+from raftmq.core.records.batch import transaction_marker
 from raftmq.core.records.log_entry import LogEntry, seal
 from raftmq.core.state_machine_factory import LogMachine
 from raftmq.core.transactions import commands as transactions
@@ -76,7 +76,7 @@ def adapt(
     """
     match machine:
         case GroupsMachine():
-            for command in regrouped(machine, ends, outcomes):
+            for command in adapt_consumer_groups(machine, ends, outcomes):
                 log.add(EntryKind.COMMAND, groups.version_of(command), groups.encode(command))
         case TransactionsMachine():
             changes = list(_coordinator_changes(machine, outcomes))
@@ -88,7 +88,7 @@ def adapt(
                 if producer.transaction is not None:
                     commit = None if key is None else outcomes.commits.get((key, producer_id))
                     epoch, number = commit or (producer.epoch, 0)
-                    end = transaction_end(producer_id, epoch, 0, log.end.wall_ms, commit=bool(commit), number=number)
+                    end = transaction_marker(producer_id, epoch, 0, log.end.wall_ms, commit=bool(commit), number=number)
                     log.add(EntryKind.DATA, end.version, end.header_bytes, end.payload, end.count)
 
 
@@ -136,7 +136,7 @@ def _coordinator_changes(machine: TransactionsMachine, outcomes: Outcomes) -> It
             yield name, transactions.TakeOver(row.timeout_ms, ProducerId(0))
 
 
-def regrouped(
+def adapt_consumer_groups(
     machine: GroupsMachine, ends: Mapping[TopicPartition, Offset], outcomes: Outcomes = _ABORT_ALL
 ) -> Iterator[groups.Changes]:
     """Yield the commands that adapt the consumer groups in `machine` to the new cluster. They end open transactions.
@@ -148,7 +148,7 @@ def regrouped(
         for name, group in machine.groups.items()
     }
     for (name, producer_id), producer in sorted(machine.producers.items(), key=lambda item: item[0]):
-        if name not in machine.groups or not (pending := machine.groups[name].pending.of(producer_id)):
+        if name not in machine.groups or not (pending := machine.groups[name].pending.for_producer(producer_id)):
             continue
         commit = outcomes.commits.get((name, producer_id))
         epoch, number = commit or (producer.epoch, 0)

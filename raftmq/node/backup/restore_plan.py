@@ -19,7 +19,7 @@ from raftmq.core.metadata import events
 from raftmq.core.metadata.events import Event, OperationKind
 from raftmq.core.metadata.feature_gates import CLUSTER_VERSION, PROCESSES
 from raftmq.core.metadata.image import MetadataImage, TopicRecord
-from raftmq.core.metadata.placement import Candidate, place
+from raftmq.core.metadata.placement import Candidate, place_replicas
 from raftmq.core.raft.membership import majority
 from raftmq.core.raft.types import Membership
 from raftmq.node.backup.transaction_outcomes import Outcomes
@@ -73,7 +73,7 @@ def plan(
     `gone` has the topics that the metadata lists but the backup lacks. `backup_ms` and `wall_ms` are when the backup
     began and ended, and `restored_ms` is when the restore began. If that is 0, no producer ids are skipped.
     """
-    disks = _disks(backup_id, restore_id, cluster)
+    disks = _derive_disk_ids(backup_id, restore_id, cluster)
     voters = tuple(disks[node] for node in cluster.initial_voters)
     cluster_id = cluster_id_of(cluster.cluster, cluster.seed_digest, voters)
     formation = Formation(cluster_id, cluster.seed_digest, tuple(sorted(voters)), restored_ms, backup_ms)
@@ -105,7 +105,7 @@ class _EventLog:
             self.events.append(event)
 
 
-def _disks(backup_id: str, restore_id: str, cluster: ClusterConfig) -> dict[NodeId, ReplicaId]:
+def _derive_disk_ids(backup_id: str, restore_id: str, cluster: ClusterConfig) -> dict[NodeId, ReplicaId]:
     """Derive each node's new disk id by hashing the backup id, the restore id and the configuration. Hosts get the same
     ids only if they restore with the same inputs.
     """
@@ -130,7 +130,7 @@ def _end_operations(story: _EventLog, wall_ms: int) -> None:
         story.add(
             *(events.MoveAbandoned(partition.group) for partition in topic.partitions if partition.move is not None)
         )
-    for running in story.image.running():
+    for running in story.image.running_operations():
         story.add(events.OperationEnded(running.id, True, "the cluster was restored from a backup", wall_ms))
 
 
@@ -139,19 +139,21 @@ def _replace_nodes(story: _EventLog, cluster: ClusterConfig, disks: Mapping[Node
     fenced are taken back into use."""
     for node in sorted(story.image.nodes.keys() - disks.keys()):
         node_record = story.image.nodes[node]
-        _operate(
+        _record_operation(
             story, OperationKind.REMOVE_NODE, node_record.id, (node_record.peer_host, node_record.peer_port), wall_ms
         )
     for node, disk in sorted(disks.items()):
         known_before = story.image.nodes.get(node)
         story.add(registration(cluster.node(node), disk, BootCount(0)))  # the node reports its version later
         if known_before is not None and known_before.leaving:
-            _operate(story, OperationKind.ADD_NODE, disk, ("", 0), wall_ms)
+            _record_operation(story, OperationKind.ADD_NODE, disk, ("", 0), wall_ms)
         if known_before is not None and known_before.fenced:
             story.add(events.NodeUnfenced(node))
 
 
-def _operate(story: _EventLog, kind: OperationKind, disk: ReplicaId, peer: tuple[str, int], wall_ms: int) -> None:
+def _record_operation(
+    story: _EventLog, kind: OperationKind, disk: ReplicaId, peer: tuple[str, int], wall_ms: int
+) -> None:
     """Add or remove a node in the restored metadata, by recording the start and end events of that administrative
     operation together. The start event alone makes the required change.
     """
@@ -175,7 +177,7 @@ def _assign(story: _EventLog, cluster: ClusterConfig, disks: Mapping[NodeId, Rep
         else:
             replicas = min(len(cluster.nodes), max(len(nodes) for nodes in old))
             remaining = {node: load for node, load in story.image.loads.items() if node in disks}
-            placed = place(candidates, len(old), replicas, remaining)
+            placed = place_replicas(candidates, len(old), replicas, remaining)
         for partition, assigned in zip(topic.partitions, placed, strict=True):
             story.add(events.AssignmentChanged(partition.group, tuple(assigned)))
         _keep_writable(story, topic, min(len(assigned) for assigned in placed))

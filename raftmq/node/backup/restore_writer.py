@@ -53,7 +53,7 @@ from raftmq.node.replica.stored_metadata import fresh_row
 from raftmq.node.replica.stored_state import take_state_ops
 from raftmq.node.storage.data_directory import DATABASE, MARKER
 from raftmq.node.storage.rocksdb_store import RocksStore
-from raftmq.node.storage.startup_verification import found
+from raftmq.node.storage.startup_verification import begin_initialization
 from raftmq.node.storage.sync_checkpoint import sync_directory
 
 UNFINISHED = "unfinished-restore"
@@ -82,7 +82,7 @@ def check_restore_id(text: str, now: datetime) -> None:
     loses its disk later must not be restored with the same disk id: it would have forgotten the votes and
     acknowledgements that it gave since the restore.
     """
-    if abs(now - _began(text)) > ID_GOOD_FOR:
+    if abs(now - _restore_start_time(text)) > ID_GOOD_FOR:
         raise NoBackup(
             f"the restore {text} began more than a day ago: its id has expired. To replace the lost disk of one node, "
             "start it with an empty directory and run 'raftmq cluster repair-node'; to restore the whole cluster "
@@ -90,7 +90,7 @@ def check_restore_id(text: str, now: datetime) -> None:
         )
 
 
-def _began(restore_id: str) -> datetime:
+def _restore_start_time(restore_id: str) -> datetime:
     """Return when a restore began. Raises NoBackup if `restore_id` is not a restore id."""
     with suppress(ValueError):
         if found_time := _ID.fullmatch(restore_id):
@@ -104,7 +104,7 @@ def plan_restore(backup: Backup, cluster: ClusterConfig, restore_id: str) -> Res
     """Plan the new cluster. Every host comes to the same plan. Raises DamagedBackup, NoBackup."""
     manifest = backup.manifest
     image = backup.metadata.image
-    began_ms = int(_began(restore_id).timestamp() * 1000)
+    began_ms = int(_restore_start_time(restore_id).timestamp() * 1000)
     # Hosts that exclude different topics must not form one cluster.
     backup_id = " ".join([manifest.backup_id, *(str(topic.topic_id) for topic in backup.excluded)])
     gone = (*backup.left_out, *backup.excluded)
@@ -176,7 +176,7 @@ def restore_node(
     """
     check_vacant(directory)
     unfinished = directory / UNFINISHED
-    found(unfinished, plan.disks[node].store)
+    begin_initialization(unfinished, plan.disks[node].store)
     directory.chmod(0o700)
     store = RocksStore(unfinished, node=node)
     try:

@@ -10,7 +10,7 @@ from raftmq.core.records.state_machine import TopicKind
 from raftmq.node.backup.partition_task import PartitionTask
 
 
-def in_stages(image: MetadataImage) -> list[list[PartitionTask]]:
+def split_into_stages(image: MetadataImage) -> list[list[PartitionTask]]:
     """Split all partitions into lists (stages), in the order in which the backup reads their state snapshots.
 
     Consumer group offsets come before the records that they refer to, and a topic comes before the topics that receive
@@ -75,7 +75,7 @@ def with_added(
     tasks_by_group = {task.partition.group: task for task in taken}
     topics = {task.topic.topic_id for task in taken}
     stages: list[list[PartitionTask]] = []
-    for stage in in_stages(image):
+    for stage in split_into_stages(image):
         is_later = any(stages)
         stages.append([])
         for task in stage:

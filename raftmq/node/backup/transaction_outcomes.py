@@ -38,8 +38,8 @@ from raftmq.node.backup.backup_reader import Backup, PartitionContents, open_bac
 from raftmq.node.backup.transaction_progress import (
     Participant,
     Phase,
-    Position,
-    Step,
+    TransactionBoundary,
+    TransactionStep,
     coordinator_steps,
     participant_steps,
     participants,
@@ -51,7 +51,7 @@ from raftmq.v1 import types_pb2
 class Outcomes:
     """How the transactions that are open in a backup end in the restored cluster."""
 
-    commits: Mapping[tuple[Participant, ProducerId], Position] = field(default_factory=dict)
+    commits: Mapping[tuple[Participant, ProducerId], TransactionBoundary] = field(default_factory=dict)
     """The open transactions to commit, each with the position of its marker. All others are aborted."""
     outdated: frozenset[str] = frozenset()
     """The transactional ids whose coordinator disagrees with the participants. They start afresh."""
@@ -66,7 +66,7 @@ class _Decision:
     """A transaction that its coordinator has committed or aborted."""
 
     epoch: int
-    end: Position
+    end: TransactionBoundary
     commit: bool
     participants: set[Participant]
     wall_ms: int
@@ -78,15 +78,15 @@ class _Producer:
 
     name: str = ""
     """The transactional id. It is empty if no coordinator in the backup knows the producer."""
-    coordinator: Step | None = None
-    steps: dict[Participant, Step] = field(default_factory=dict)
+    coordinator: TransactionStep | None = None
+    steps: dict[Participant, TransactionStep] = field(default_factory=dict)
     decisions: list[_Decision] = field(default_factory=list)
     """The coordinator's decisions, oldest first."""
-    markers: dict[Position, bool] = field(default_factory=dict)
+    markers: dict[TransactionBoundary, bool] = field(default_factory=dict)
     """Whether each marker commits. They are only collected for producers with an open transaction."""
 
     @property
-    def open_in(self) -> dict[Participant, Position]:
+    def open_in(self) -> dict[Participant, TransactionBoundary]:
         return {where: step.position for where, step in self.steps.items() if step.phase is Phase.WROTE}
 
     def has_ended(self, where: Participant, decision: _Decision) -> bool:
@@ -112,7 +112,7 @@ class _Resolver:
         self._is_consistent = backup.manifest.has_consistent_cut
         self._producers: dict[ProducerId, _Producer] = {}
         self._last_entry_ms: dict[Participant, int] = {}
-        self._commits: dict[tuple[Participant, ProducerId], Position] = {}
+        self._commits: dict[tuple[Participant, ProducerId], TransactionBoundary] = {}
         self._outdated = set[str]()
         self._partial = set[str]()
         self._unverified = set[str]()
@@ -161,11 +161,11 @@ class _Resolver:
                     continue
                 del opened[name]
                 producer = self._producer(producer_id)
-                end = Position(epoch + 1, 0)
+                end = TransactionBoundary(epoch + 1, 0)
                 if isinstance(change, commands.End) and change.keep_epoch:
                     past = producer.decisions
                     number = past[-1].end.number if past and past[-1].epoch == epoch else 0
-                    end = Position(epoch, number + 1 if number or change.numbered else 0)
+                    end = TransactionBoundary(epoch, number + 1 if number or change.numbered else 0)
                 producer.name = name
                 commit = isinstance(change, commands.End) and change.commit
                 producer.decisions.append(_Decision(epoch, end, commit, enlisted, wall_ms))
@@ -187,12 +187,12 @@ class _Resolver:
         if (end := row.ended) is None:
             return
         decisions = self._producer(end.producer_id).decisions
-        position = Position(end.epoch_after, end.number)
+        position = TransactionBoundary(end.epoch_after, end.number)
         if end.number and decisions and decisions[-1].end.epoch == end.epoch:
             truncated = end.number - decisions[-1].end.number
             for decision in decisions:
                 if decision.epoch == end.epoch:
-                    decision.end = Position(end.epoch, decision.end.number + truncated)
+                    decision.end = TransactionBoundary(end.epoch, decision.end.number + truncated)
         if not decisions or decisions[-1].end != position:
             decisions.append(_Decision(end.epoch, position, end.commit, set(), used_ms))
         decisions[-1].commit = end.commit
@@ -229,7 +229,9 @@ class _Resolver:
             if not producer.markers.get(decision.end, decision.commit):
                 continue
             is_applied = waiting != decision.participants
-            is_lacking = not self._is_consistent and any(self._lacks(where, decision) for where in waiting - open_in)
+            is_lacking = not self._is_consistent and any(
+                self._lacks_marker(where, decision) for where in waiting - open_in
+            )
             is_in_time = self._is_consistent or decision.wall_ms <= self._backup.manifest.began_ms
             if is_applied or (is_in_time and not is_lacking):
                 self._commit(producer_id, name, dict.fromkeys(open_in, decision.end))
@@ -245,7 +247,11 @@ class _Resolver:
             self._unverified.add(name)
 
     def _decide_by_markers(
-        self, producer_id: ProducerId, name: str, producer: _Producer, undecided: Mapping[Participant, Position]
+        self,
+        producer_id: ProducerId,
+        name: str,
+        producer: _Producer,
+        undecided: Mapping[Participant, TransactionBoundary],
     ) -> None:
         """Commit the transactions for which the coordinator's backup has no decision, but another participant has a
         commit marker."""
@@ -260,12 +266,12 @@ class _Resolver:
             if ends and producer.markers[min(ends)]:
                 self._commit(producer_id, name, {where: min(ends)})
 
-    def _commit(self, producer_id: ProducerId, name: str, ends: Mapping[Participant, Position]) -> None:
+    def _commit(self, producer_id: ProducerId, name: str, ends: Mapping[Participant, TransactionBoundary]) -> None:
         self._commits.update({(where, producer_id): end for where, end in ends.items()})
         if ends and not self._is_consistent:
             self._unverified.add(name)
 
-    def _lacks(self, where: Participant, decision: _Decision) -> bool:
+    def _lacks_marker(self, where: Participant, decision: _Decision) -> bool:
         """Return whether the backup of a partition or consumer group is missing a transaction's writes, because it was
         taken before they arrived. Call this only for a participant that has no trace of the transaction.
 
@@ -276,16 +282,16 @@ class _Resolver:
         return last_entry_ms is not None and last_entry_ms < decision.wall_ms + EXPIRY_MS // 2
 
 
-def _markers(backup: Backup, held: PartitionContents) -> Iterator[tuple[ProducerId, Position, bool]]:
+def _markers(backup: Backup, held: PartitionContents) -> Iterator[tuple[ProducerId, TransactionBoundary, bool]]:
     """Yield the markers in the log of a partition or of a group coordinator, and whether each one commits."""
     for entry in read_entries(backup.directory, held):
         if entry.kind is EntryKind.DATA and entry.version == TRANSACTION_VERSION:
             header = types_pb2.BatchHeader.FromString(entry.inline)
             if header.flags & FLAG_CONTROL:
-                position = Position(header.producer_epoch, header.first_sequence)
+                position = TransactionBoundary(header.producer_epoch, header.first_sequence)
                 yield ProducerId(header.producer_id), position, bool(header.flags & FLAG_COMMIT)
         elif entry.kind is EntryKind.COMMAND and held.topic.kind is TopicKind.CONSUMER_GROUPS:
             command = group_commands.decode(entry.inline, entry.version)
             for _, change in command.changes if isinstance(command, group_commands.Changes) else ():
                 if isinstance(change, group_commands.EndTransaction):
-                    yield change.producer_id, Position(change.producer_epoch, change.number), change.commit
+                    yield change.producer_id, TransactionBoundary(change.producer_epoch, change.number), change.commit

@@ -2,8 +2,8 @@
 each log has followed that producer.
 
 A producer runs one transaction at a time, and starts the next one only after every participant (a partition or a
-consumer group) has the marker of the previous one. Each commit or abort moves the producer to a new `Position`. Its
-steps therefore happen in this order, whichever logs they are written to::
+consumer group) has the marker of the previous one. Each commit or abort moves the producer to a new
+`TransactionBoundary`. Its steps therefore happen in this order, whichever logs they are written to::
 
     position 1                              position 2
     ... SETTLED < OPENED < WROTE  <  DECIDED < MARKED < SETTLED < OPENED < WROTE  <  ...
@@ -29,7 +29,7 @@ Participant = TopicPartition | str
 """A partition, or the name of a consumer group."""
 
 
-class Position(NamedTuple):
+class TransactionBoundary(NamedTuple):
     """Identifies the point between two consecutive transactions of a producer, by the producer epoch and a counter of
     commits and aborts.
 
@@ -58,33 +58,37 @@ class Phase(IntEnum):
     """A participant has records, offsets or acknowledgements of that transaction."""
 
 
-class Step(NamedTuple):
+class TransactionStep(NamedTuple):
     """A point in the history of a transactional producer. Later steps compare as greater."""
 
-    position: Position
+    position: TransactionBoundary
     phase: Phase
 
 
-def partition_step(state: ProducerState) -> Step:
+def partition_step(state: ProducerState) -> TransactionStep:
     """Return how far a transactional producer has progressed, as seen by one partition.
 
     A partition sees only the commits and aborts of transactions that it took part in, so the number of a WROTE step is
     a lower bound.
     """
-    return Step(Position(state.epoch, state.last_end), Phase.MARKED if state.transaction is None else Phase.WROTE)
+    return TransactionStep(
+        TransactionBoundary(state.epoch, state.last_end), Phase.MARKED if state.transaction is None else Phase.WROTE
+    )
 
 
-def group_step(machine: GroupsMachine, name: str, producer_id: ProducerId) -> Step:
+def group_step(machine: GroupsMachine, name: str, producer_id: ProducerId) -> TransactionStep:
     """Return how far a transactional producer has progressed, as seen by one consumer group. For an open transaction
     the result is a lower bound, because the group sees only the transactions that it takes part in.
     """
     state = machine.producers[name, producer_id]
     group = machine.groups.get(name)
-    is_open = group is not None and bool(group.pending.of(producer_id))
-    return Step(Position(state.epoch, state.last_end), Phase.WROTE if is_open else Phase.MARKED)
+    is_open = group is not None and bool(group.pending.for_producer(producer_id))
+    return TransactionStep(TransactionBoundary(state.epoch, state.last_end), Phase.WROTE if is_open else Phase.MARKED)
 
 
-def participant_steps(machine: LogMachine, key: TopicPartition) -> Iterator[tuple[Participant, ProducerId, Step]]:
+def participant_steps(
+    machine: LogMachine, key: TopicPartition
+) -> Iterator[tuple[Participant, ProducerId, TransactionStep]]:
     """Yield each producer's latest transaction progress in the partition `key` or, if that belongs to a group
     coordinator, in each of its consumer groups.
     """
@@ -98,15 +102,21 @@ def participant_steps(machine: LogMachine, key: TopicPartition) -> Iterator[tupl
                 yield key, producer_id, partition_step(state)
 
 
-def coordinator_steps(row: Transaction) -> dict[ProducerId, Step]:
+def coordinator_steps(row: Transaction) -> dict[ProducerId, TransactionStep]:
     """Return the progress that the transaction coordinator has recorded for a transactional id, keyed by producer id.
     The previous producer id is included if it was just replaced because it ran out of epochs.
     """
     end = row.ended
     phase = Phase.DECIDED if row.state.is_ending else Phase.SETTLED
-    steps = {} if end is None else {end.producer_id: Step(Position(end.epoch_after, end.number), phase)}
+    steps = (
+        {}
+        if end is None
+        else {end.producer_id: TransactionStep(TransactionBoundary(end.epoch_after, end.number), phase)}
+    )
     number = end.number if end is not None and end.is_of(row.producer_id, row.epoch) else 0
-    steps[row.producer_id] = Step(Position(row.epoch, number), Phase.OPENED if row.state is State.OPEN else phase)
+    steps[row.producer_id] = TransactionStep(
+        TransactionBoundary(row.epoch, number), Phase.OPENED if row.state is State.OPEN else phase
+    )
     return steps
 
 

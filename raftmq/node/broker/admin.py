@@ -19,11 +19,11 @@ from raftmq.core.metadata.topics import AlterTopic, CreateTopic
 from raftmq.errors import InvalidArgument
 from raftmq.node.broker.dispatch.deadlines import MARGIN_MS, CallContext
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
-from raftmq.node.broker.dispatch.method_table import DECISION_LIMIT_MS, MethodHandler, Target, by_controller, unary
+from raftmq.node.broker.dispatch.method_table import DECISION_LIMIT_MS, MethodHandler, Target, controller_handler, unary
 from raftmq.node.broker.dispatch.request_validation import OFFSET_MAX, duration_ms, expect_at_most, expect_set
 from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.broker.queues.groups import settings_of
-from raftmq.node.net.interceptor import told
+from raftmq.node.net.interceptor import to_client_error
 from raftmq.settings import TOPIC_SETTINGS, QueueSettings, TopicSettings
 from raftmq.v1 import admin_pb2
 
@@ -39,26 +39,28 @@ class AdminService:
         self._dispatcher = dispatcher
 
     def entries(self) -> list[MethodHandler]:
-        create = by_controller(rpc_methods.CREATE_TOPIC, self.create_topic, _timeout_ms, name="topic")
-        alter = by_controller(rpc_methods.ALTER_TOPIC, self.alter_topic, _alter_limit_ms, name="topic")
-        delete = by_controller(rpc_methods.DELETE_TOPIC, self.delete_topic, name="topic")
-        create = self._view.understood(create, AMQP, lambda new: new.queue_groups or _uses_version_11_settings(new))
-        alter = self._view.understood(alter, AMQP, _uses_version_11_settings)
-        create = self._view.understood(create, REPLICA_ASSIGNMENTS, _assignments)
-        create = self._view.understood(create, MIRRORS, lambda request: request.mirror_source)
-        create = self._view.understood(create, TIERED_STORAGE, lambda request: request.tiered)
-        alter = self._view.understood(alter, TIERED_STORAGE, lambda request: request.tiered)
-        alter = self._view.understood(alter, REPLICA_ASSIGNMENTS, _assignments)
+        create = controller_handler(rpc_methods.CREATE_TOPIC, self.create_topic, _timeout_ms, name="topic")
+        alter = controller_handler(rpc_methods.ALTER_TOPIC, self.alter_topic, _alter_limit_ms, name="topic")
+        delete = controller_handler(rpc_methods.DELETE_TOPIC, self.delete_topic, name="topic")
+        create = self._view.require_controller_version(
+            create, AMQP, lambda new: new.queue_groups or _uses_version_11_settings(new)
+        )
+        alter = self._view.require_controller_version(alter, AMQP, _uses_version_11_settings)
+        create = self._view.require_controller_version(create, REPLICA_ASSIGNMENTS, _assignments)
+        create = self._view.require_controller_version(create, MIRRORS, lambda request: request.mirror_source)
+        create = self._view.require_controller_version(create, TIERED_STORAGE, lambda request: request.tiered)
+        alter = self._view.require_controller_version(alter, TIERED_STORAGE, lambda request: request.tiered)
+        alter = self._view.require_controller_version(alter, REPLICA_ASSIGNMENTS, _assignments)
         return [
-            self._view.understood(create, SQS, lambda request: request.sqs_settings),
+            self._view.require_controller_version(create, SQS, lambda request: request.sqs_settings),
             unary(rpc_methods.CREATE_TOPICS, self.create_topics),
-            self._view.understood(alter, SQS, lambda request: request.sqs_settings),
-            self._view.understood(delete, SHARED_QUEUES, self._keeps_topic),
+            self._view.require_controller_version(alter, SQS, lambda request: request.sqs_settings),
+            self._view.require_controller_version(delete, SHARED_QUEUES, self._keeps_topic),
             unary(rpc_methods.LIST_TOPICS, self.list_topics),
             unary(rpc_methods.DESCRIBE_TOPIC, self.describe_topic, target=self._touch_target),
             unary(rpc_methods.DELETE_RECORDS, self.delete_records, target=self._deletion_target),
             unary(rpc_methods.SET_QUOTA, self.set_quota, target=_quota_target),
-            by_controller(rpc_methods.DELETE_QUOTA, self.delete_quota),
+            controller_handler(rpc_methods.DELETE_QUOTA, self.delete_quota),
             unary(rpc_methods.LIST_QUOTAS, self.list_quotas),
         ]
 
@@ -67,7 +69,7 @@ class AdminService:
     async def create_topic(
         self, request: admin_pb2.CreateTopicRequest, context: CallContext
     ) -> admin_pb2.CreateTopicResponse:
-        settings: dict[str, Any] = TOPIC_SETTINGS.given(request)
+        settings: dict[str, Any] = TOPIC_SETTINGS.explicit_values(request)
         groups = _queue_groups(request)
         transient = self._view.routing.transient
         if transient is not None and await transient.exists(request.name):
@@ -84,7 +86,7 @@ class AdminService:
                 states_retention=request.HasField("retention"),
                 mirror_source=request.mirror_source,
             ),
-            context.within(_timeout_ms(request)),
+            context.cap_to_remaining(_timeout_ms(request)),
             validate_only=request.validate_only,
         )
         return admin_pb2.CreateTopicResponse(
@@ -104,12 +106,12 @@ class AdminService:
             raise InvalidArgument(
                 f"a request must have 1 to {TOPICS_AT_ONCE} topics, but has {len(request.topics)}", field="topics"
             )
-        inner = context.narrowed(max(1, context.remaining_ms - MARGIN_MS))
+        inner = context.with_time_limit(max(1, context.remaining_ms - MARGIN_MS))
         results: dict[int, admin_pb2.CreateTopicResult] = {}
 
         async def create_each(positions: Iterator[int]) -> None:
             for position in positions:
-                results[position] = await self._result(request.topics[position], inner)
+                results[position] = await self._create_one(request.topics[position], inner)
 
         for turn in _creation_batches(request.topics):
             shared = iter(turn)
@@ -119,29 +121,31 @@ class AdminService:
             results=[result for _, result in sorted(results.items())],
         )
 
-    async def _result(self, request: admin_pb2.CreateTopicRequest, context: CallContext) -> admin_pb2.CreateTopicResult:
+    async def _create_one(
+        self, request: admin_pb2.CreateTopicRequest, context: CallContext
+    ) -> admin_pb2.CreateTopicResult:
         """Create one topic of a batch. Errors are returned in the result instead of being raised."""
         call = self._dispatcher.call(rpc_methods.CREATE_TOPIC, request, context)
         if self._dispatcher.authorizer is not None:
-            call = self._dispatcher.authorizer.noted(rpc_methods.CREATE_TOPIC, request, context.caller, call)
+            call = self._dispatcher.authorizer.audit_call(rpc_methods.CREATE_TOPIC, request, context.caller, call)
         try:
             return admin_pb2.CreateTopicResult(topic=(await call).topic)
         except Exception as error:  # noqa: BLE001  of one topic; the others have results of their own
-            return admin_pb2.CreateTopicResult(error=told(rpc_methods.CREATE_TOPIC.path, error))
+            return admin_pb2.CreateTopicResult(error=to_client_error(rpc_methods.CREATE_TOPIC.path, error))
 
     async def alter_topic(
         self, request: admin_pb2.AlterTopicRequest, context: CallContext
     ) -> admin_pb2.AlterTopicResponse:
         alteration = AlterTopic(
             request.name,
-            TOPIC_SETTINGS.given(request),
+            TOPIC_SETTINGS.explicit_values(request),
             request.partitions if request.HasField("partitions") else None,
             request.replication_factor if request.HasField("replication_factor") else None,
             request.expected_version,
             _assignments(request),
         )
         topic = await self._view.controller.alter_topic(
-            alteration, context.within(_alter_limit_ms(request)), validate_only=request.validate_only
+            alteration, context.cap_to_remaining(_alter_limit_ms(request)), validate_only=request.validate_only
         )
         return admin_pb2.AlterTopicResponse(header=self._view.controller_header(), topic=self._view.topic_info(topic))
 
@@ -154,7 +158,9 @@ class AdminService:
     ) -> admin_pb2.DeleteTopicResponse:
         if request.topic_id:
             self._view.topic(request.name, topic_id=request.topic_id)
-        await self._view.controller.delete_topic(request.name, context.within(DECISION_LIMIT_MS), request.protocol)
+        await self._view.controller.delete_topic(
+            request.name, context.cap_to_remaining(DECISION_LIMIT_MS), request.protocol
+        )
         version = self._view.image.version
         return admin_pb2.DeleteTopicResponse(header=self._view.controller_header(), metadata_version=version)
 
@@ -165,7 +171,7 @@ class AdminService:
 
         The metadata never moves back to an older version.
         """
-        await self._view.until_replayed(context)
+        await self._view.wait_until_replayed(context)
         topics = self._view.topics(request.include_internal)
         return admin_pb2.ListTopicsResponse(header=self._view.controller_header(), topics=topics)
 
@@ -178,23 +184,23 @@ class AdminService:
             return None
         return Target(CONTROLLER_GROUP, DECISION_LIMIT_MS)
 
-    async def _touch(self, name: str, context: CallContext) -> None:
+    async def _reset_idle_timer(self, name: str, context: CallContext) -> None:
         """Reset the idle timer of a topic that is deleted automatically when it is unused.
 
         The controller leader serializes this with its decisions, so a deletion either comes first and is visible, or
         sees the touch. A quorum then confirms the leader, because a new leader restarts all idle timers.
         """
         readers = self._dispatcher.readers
-        readers.used(name)
+        readers.note_use(name)
         if name in readers.last_ms and self._view.replicas.leads(CONTROLLER_GROUP):
             await self._view.decide(lambda _: (), context)
-            await self._view.replicas.barrier(CONTROLLER_GROUP, context.within(DECISION_LIMIT_MS))
+            await self._view.replicas.barrier(CONTROLLER_GROUP, context.cap_to_remaining(DECISION_LIMIT_MS))
 
     async def describe_topic(
         self, request: admin_pb2.DescribeTopicRequest, context: CallContext
     ) -> admin_pb2.DescribeTopicResponse:
         if request.touch:
-            await self._touch(request.name, context)
+            await self._reset_idle_timer(request.name, context)
         topic = self._view.topic_info(self._view.topic(request.name, "name"))
         return admin_pb2.DescribeTopicResponse(header=self._view.controller_header(), topic=topic)
 
@@ -209,7 +215,7 @@ class AdminService:
     ) -> admin_pb2.DeleteRecordsResponse:
         """Delete records from a partition that this node leads."""
         group = self._view.partition(self._view.topic(request.topic), request.partition).group
-        timeout_ms = context.within(_timeout_ms(request))
+        timeout_ms = context.cap_to_remaining(_timeout_ms(request))
         bounds = await self._view.local_partitions.delete_records(group, Offset(request.before_offset), timeout_ms)
         header = self._view.header(group, bounds.term)
         return admin_pb2.DeleteRecordsResponse(header=header, log_start_offset=bounds.log_start_offset)
@@ -233,7 +239,7 @@ class AdminService:
     async def list_quotas(
         self, _request: admin_pb2.ListQuotasRequest, context: CallContext
     ) -> admin_pb2.ListQuotasResponse:
-        await self._view.until_replayed(context)
+        await self._view.wait_until_replayed(context)
         quotas = [admin_pb2.Quota(**asdict(quota)) for _, quota in sorted(self._view.image.quotas.items())]
         return admin_pb2.ListQuotasResponse(header=self._view.controller_header(), quotas=quotas)
 

@@ -14,7 +14,7 @@ from operator import attrgetter
 from typing import Any
 
 from raftmq.common import rpc_methods
-from raftmq.common.auth.access_keys import new_key_id, secret_of
+from raftmq.common.auth.access_keys import derive_secret, new_key_id
 from raftmq.common.auth.acl_rules import BASIC_RESOURCES, EVERYONE, Rule, all_rules, rule_from_proto, rule_to_proto
 from raftmq.common.auth.authentication import Authenticator, SignedIn
 from raftmq.common.auth.scram import MECHANISMS, Verifier
@@ -43,7 +43,7 @@ from raftmq.node.broker.dispatch.method_table import (
     MethodHandler,
     StreamHandler,
     Target,
-    by_controller,
+    controller_handler,
     unary,
 )
 from raftmq.node.broker.dispatch.streaming_rpc import Stream
@@ -76,14 +76,14 @@ class AccessService:
     def entries(self) -> list[MethodHandler | StreamHandler]:
         return [
             StreamHandler(rpc_methods.LOGIN, self.login),
-            by_controller(rpc_methods.LOGOUT, self.logout, token="token"),  # noqa: S106  the name of a field
+            controller_handler(rpc_methods.LOGOUT, self.logout, token="token"),  # noqa: S106  the name of a field
             unary(rpc_methods.WHO_AM_I, self.who_am_i),
-            by_controller(rpc_methods.SET_USER, self.set_user, name="user"),
-            by_controller(rpc_methods.ALTER_SCRAM_CREDENTIALS, self.alter_scram_credentials, name="user"),
-            by_controller(rpc_methods.DELETE_USER, self.delete_user, name="user"),
+            controller_handler(rpc_methods.SET_USER, self.set_user, name="user"),
+            controller_handler(rpc_methods.ALTER_SCRAM_CREDENTIALS, self.alter_scram_credentials, name="user"),
+            controller_handler(rpc_methods.DELETE_USER, self.delete_user, name="user"),
             unary(rpc_methods.LIST_USERS, self.list_users),
-            by_controller(rpc_methods.CREATE_ACCESS_KEY, self.create_key),
-            by_controller(rpc_methods.DELETE_ACCESS_KEY, self.delete_key, key_id="access key"),
+            controller_handler(rpc_methods.CREATE_ACCESS_KEY, self.create_key),
+            controller_handler(rpc_methods.DELETE_ACCESS_KEY, self.delete_key, key_id="access key"),
             unary(rpc_methods.LIST_ACCESS_KEYS, self.list_keys),
             unary(rpc_methods.ADD_RULES, self.add_rules, target=_rules_target),
             unary(rpc_methods.REMOVE_RULES, self.remove_rules, target=_rules_target),
@@ -96,7 +96,7 @@ class AccessService:
         """Serve a login, which consists of two client messages and a response to each."""
         try:
             async with asyncio.timeout(LOGIN_TIMEOUT_S) as limit:
-                await stream.unless_ended(self._login(stream))
+                await stream.await_unless_ended(self._login(stream))
         except TimeoutError:
             if not limit.expired():
                 raise
@@ -106,24 +106,24 @@ class AccessService:
 
     async def _login(self, stream: Stream) -> None:
         requests = stream.requests()
-        first = await _next(requests)
+        first = await _next_request(requests)
         # Stale metadata may have a revoked password. A certificate is checked without the metadata, which lets an
         # administrator log in to recover a cluster that has no controller.
         if first.mechanism != BY_CERTIFICATE:
-            await self._view.until_replayed(CallContext.starting(DECISION_LIMIT_MS, stream.caller))
+            await self._view.wait_until_replayed(CallContext.for_new_call(DECISION_LIMIT_MS, stream.caller))
         # A user who was just added through another node must be able to log in on this node at once.
         await self._view.controller.catch_up(CATCH_UP_MS)
         if first.mechanism == BY_CERTIFICATE:
-            data, signed_in = await self._by_certificate(requests, stream)
+            data, signed_in = await self._log_in_with_certificate(requests, stream)
         else:
             challenge, finish = self._authenticator.begin(first.mechanism, first.data, stream.address)
             await stream.send(access_pb2.LoginResponse(data=challenge))
-            data, signed_in = await finish((await _next(requests)).data)
+            data, signed_in = await finish((await _next_request(requests)).data)
         session = access_pb2.Session(user=signed_in.caller.name, token=signed_in.token)
         session.expires_at.FromSeconds(signed_in.expires_s)
         await stream.send(access_pb2.LoginResponse(data=data, session=session))
 
-    async def _by_certificate(self, requests: AsyncIterator[Any], stream: Stream) -> tuple[bytes, SignedIn]:
+    async def _log_in_with_certificate(self, requests: AsyncIterator[Any], stream: Stream) -> tuple[bytes, SignedIn]:
         from raftmq.common.auth.certificate_login import check_assertion  # slow to import, and seldom needed
 
         authorities = self._authorities()
@@ -131,7 +131,7 @@ class AccessService:
             raise Unauthenticated("this node does not use TLS, so it has no trusted CA certificates")
         challenge = secrets.token_urlsafe(24)
         await stream.send(access_pb2.LoginResponse(data=challenge.encode()))
-        shown = (await _next(requests)).data
+        shown = (await _next_request(requests)).data
         listener = current_listener.get()
         name, until_s = check_assertion(
             shown, authorities, challenge, listener.user_name_from, listener.certificate_watch
@@ -143,7 +143,7 @@ class AccessService:
     async def logout(self, request: access_pb2.LogoutRequest, context: CallContext) -> access_pb2.LogoutResponse:
         """End the session of a token. Holding the token is enough, and logging out twice is not an error."""
         try:
-            session = self._authenticator.session(request.token)
+            session = self._authenticator.verify_session(request.token)
         except Unauthenticated:
             pass
         else:
@@ -183,7 +183,7 @@ class AccessService:
     async def list_users(
         self, request: access_pb2.ListUsersRequest, context: CallContext
     ) -> access_pb2.ListUsersResponse:
-        await self._view.until_replayed(context)
+        await self._view.wait_until_replayed(context)
         user_table = self._view.image.users
         users = [
             access_pb2.User(name=name, scram_credentials=_credentials(user_table, name)) for name in user_table.names()
@@ -210,7 +210,7 @@ class AccessService:
         return access_pb2.CreateAccessKeyResponse(
             header=self._view.controller_header(),
             key=_key_info(key, [name]),
-            secret=secret_of(seed, key.key_id, key.user),
+            secret=derive_secret(seed, key.key_id, key.user),
         )
 
     async def _copy_key(
@@ -240,7 +240,7 @@ class AccessService:
     async def list_keys(
         self, request: access_pb2.ListAccessKeysRequest, context: CallContext
     ) -> access_pb2.ListAccessKeysResponse:
-        await self._view.until_replayed(context)
+        await self._view.wait_until_replayed(context)
         seeds = list(await self._authenticator.seeds.by_name())
         keys = (key for key in self._view.image.users.keys.values() if request.user in ("", key.user))
         listed = [_key_info(key, seeds) for key in sorted(keys, key=attrgetter("user", "wall_ms", "key_id"))]
@@ -252,16 +252,16 @@ class AccessService:
         rules = _rules_of(request)
         has_token_users = self._authenticator.accepts_tokens
         await self._view.decide(lambda image: add_rules(image, rules, has_token_users=has_token_users), context)
-        return rules_pb2.AddRulesResponse(header=self._view.controller_header(), rules=self._present(rules))
+        return rules_pb2.AddRulesResponse(header=self._view.controller_header(), rules=self._existing_rules(rules))
 
     async def remove_rules(
         self, request: rules_pb2.RemoveRulesRequest, context: CallContext
     ) -> rules_pb2.RemoveRulesResponse:
         rules = _rules_of(request)
         await self._view.decide(lambda image: remove_rules(image, rules), context)
-        return rules_pb2.RemoveRulesResponse(header=self._view.controller_header(), rules=self._present(rules))
+        return rules_pb2.RemoveRulesResponse(header=self._view.controller_header(), rules=self._existing_rules(rules))
 
-    def _present(self, wanted: Sequence[Rule]) -> list[rules_pb2.AccessRule]:
+    def _existing_rules(self, wanted: Sequence[Rule]) -> list[rules_pb2.AccessRule]:
         """Return the existing ACL rules that have the same users and resource names as the rules in `wanted`."""
         users = self._view.image.rules
         keys = dict.fromkeys(rule.key for rule in wanted)
@@ -271,7 +271,7 @@ class AccessService:
     async def list_rules(
         self, request: rules_pb2.ListRulesRequest, context: CallContext
     ) -> rules_pb2.ListRulesResponse:
-        await self._view.until_replayed(context)
+        await self._view.wait_until_replayed(context)
         authorizer = self._authorizer
         rules = all_rules(self._view.image.rules)
         if not request.include_bindings:
@@ -318,7 +318,7 @@ def _rules_target(request: rules_pb2.AddRulesRequest | rules_pb2.RemoveRulesRequ
     return Target(CONTROLLER_GROUP, DECISION_LIMIT_MS)
 
 
-async def _next(requests: AsyncIterator[Any]) -> Any:
+async def _next_request(requests: AsyncIterator[Any]) -> Any:
     try:
         return await anext(requests)
     except StopAsyncIteration:

@@ -20,7 +20,15 @@ from raftmq.errors import InvalidArgument, NotLeader, PreconditionFailed
 from raftmq.node.broker.deduplication import ProduceOnce
 from raftmq.node.broker.dispatch.deadlines import CallContext
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
-from raftmq.node.broker.dispatch.fan_out import Answers, MergeAnswers, answered, complete, fan_out, is_error, never
+from raftmq.node.broker.dispatch.fan_out import (
+    Answers,
+    MergeAnswers,
+    complete,
+    fan_out,
+    is_error,
+    never_stop,
+    successful_responses,
+)
 from raftmq.node.broker.dispatch.method_table import FanOut, MethodHandler, StreamHandler, SubRequest, Target, unary
 from raftmq.node.broker.dispatch.request_validation import timestamp_ms
 from raftmq.node.broker.fetch import FetchMethod, subscribe
@@ -29,7 +37,7 @@ from raftmq.node.broker.produce import ProduceMethod
 from raftmq.node.broker.produce_stream import produce_stream
 from raftmq.node.io_interfaces import Clock
 from raftmq.node.partition.partition_reader import Visibility
-from raftmq.node.scheduling.scheduler import paced
+from raftmq.node.scheduling.scheduler import iterate_with_pauses
 from raftmq.v1 import broker_pb2
 from raftmq.version import __version__
 
@@ -85,9 +93,9 @@ class Offsets:
             part.positions[:] = [positions[number] for number in numbers] if positions else []
             return part
 
-        merge = answered if request.as_far_as_known else complete
-        until = never if request.as_far_as_known else is_error
-        return ask_leaders(self._view, wanted, of, lambda answers: self._joined(merge(answers)), until)
+        merge = successful_responses if request.as_far_as_known else complete
+        until = never_stop if request.as_far_as_known else is_error
+        return ask_leaders(self._view, wanted, of, lambda answers: self._merge_responses(merge(answers)), until)
 
     async def list_offsets(
         self, request: broker_pb2.ListOffsetsRequest, context: CallContext
@@ -101,15 +109,15 @@ class Offsets:
             return await self._bounds(topic.partitions[number], at_ms, positions.get(number), context)
 
         def merge(answers: Answers[int, broker_pb2.PartitionOffsets]) -> list[broker_pb2.PartitionOffsets]:
-            return (answered(answers) if request.as_far_as_known else []) or complete(answers)
+            return (successful_responses(answers) if request.as_far_as_known else []) or complete(answers)
 
-        offsets = await fan_out(request.partitions, bounds, merge, never if request.as_far_as_known else is_error)
+        offsets = await fan_out(request.partitions, bounds, merge, never_stop if request.as_far_as_known else is_error)
         return broker_pb2.ListOffsetsResponse(header=self._view.header(), partitions=offsets)
 
     async def _bounds(
         self, partition: PartitionRecord, at_ms: int | None, position: int | None, context: CallContext
     ) -> broker_pb2.PartitionOffsets:
-        bounds = await self._view.local_partitions.bounds(partition.group, context.within(LIMIT_MS))
+        bounds = await self._view.local_partitions.bounds(partition.group, context.cap_to_remaining(LIMIT_MS))
         offset_at = (
             None if at_ms is None else await self._view.local_partitions.offset_at_source_time(partition.group, at_ms)
         )
@@ -133,7 +141,7 @@ class Offsets:
                 offsets.position_appended_at.FromMilliseconds(row.wall_ms)
         return offsets
 
-    def _joined(self, responses: Sequence[broker_pb2.ListOffsetsResponse]) -> broker_pb2.ListOffsetsResponse:
+    def _merge_responses(self, responses: Sequence[broker_pb2.ListOffsetsResponse]) -> broker_pb2.ListOffsetsResponse:
         partitions = [offsets for response in responses for offsets in response.partitions]
         partitions.sort(key=lambda offsets: offsets.partition)
         return broker_pb2.ListOffsetsResponse(header=self._view.header(), partitions=partitions)
@@ -179,12 +187,12 @@ class Producers:
         )
 
     async def _new(self, count: int, context: CallContext) -> broker_pb2.InitProducerResponse:
-        first = await self._view.controller.producer_ids.allocate(count, context.within(LIMIT_MS))
+        first = await self._view.controller.producer_ids.allocate(count, context.cap_to_remaining(LIMIT_MS))
         return broker_pb2.InitProducerResponse(header=self._view.controller_header(), producer_id=first, count=count)
 
     def describe_target(self, request: broker_pb2.DescribeProducersRequest) -> FanOut:
         topic = self._view.topic(request.topic)
-        page = _Page.of(request)
+        page = _Page.from_request(request)
         if request.HasField("after"):
             self._view.partition(topic, request.after.partition, "after.partition")
         wanted = [
@@ -205,12 +213,12 @@ class Producers:
     ) -> broker_pb2.DescribeProducersResponse:
         """Describe the producers of partitions that this node leads."""
         topic = self._view.topic(request.topic)
-        page = _Page.of(request)
+        page = _Page.from_request(request)
 
-        async def remembered(number: int) -> broker_pb2.PartitionProducers:
+        async def describe_partition(number: int) -> broker_pb2.PartitionProducers:
             return await self._producer_page(topic.partitions[number], page, context)
 
-        producers = await fan_out(request.partitions, remembered, complete, is_error)
+        producers = await fan_out(request.partitions, describe_partition, complete, is_error)
         return self._page_of(page, producers, False)
 
     def _merge(
@@ -233,7 +241,7 @@ class Producers:
     def _page_of(
         self, page: _Page, candidates: list[broker_pb2.PartitionProducers], is_cut: bool
     ) -> broker_pb2.DescribeProducersResponse:
-        partitions, following = page.cut(candidates, is_cut)
+        partitions, following = page.split_at_limit(candidates, is_cut)
         return broker_pb2.DescribeProducersResponse(header=self._view.header(), partitions=partitions, next=following)
 
     async def _producer_page(
@@ -243,7 +251,7 @@ class Producers:
 
         One extra producer is included to show whether another page follows.
         """
-        bounds = await self._view.local_partitions.bounds(partition.group, context.within(LIMIT_MS))
+        bounds = await self._view.local_partitions.bounds(partition.group, context.cap_to_remaining(LIMIT_MS))
         replica = self._view.replicas.group(partition.group)
         if replica is None:
             raise NotLeader("this node no longer has a replica of the partition")
@@ -282,7 +290,7 @@ class _Page:
     """The page starts after this producer of `partition`."""
 
     @classmethod
-    def of(cls, request: broker_pb2.DescribeProducersRequest) -> Self:
+    def from_request(cls, request: broker_pb2.DescribeProducersRequest) -> Self:
         """Validate the request and return its page."""
         if request.page_size > MAX_PAGE:
             raise InvalidArgument(
@@ -299,11 +307,11 @@ class _Page:
         behind = self.producer if partition == self.partition else 0
         producers = machine.producers
         if not self.only:
-            return producers.following(behind, self.size + 1)
+            return producers.producers_after(behind, self.size + 1)
         state = producers.get(self.only, machine.log_tick)
         return [(self.only, state)] if state is not None and self.only > behind else []
 
-    def cut(
+    def split_at_limit(
         self, partitions: list[broker_pb2.PartitionProducers], more: bool
     ) -> tuple[list[broker_pb2.PartitionProducers], broker_pb2.ProducerPosition | None]:
         """Return the producers that fit on the page, and a cursor if more follow.
@@ -380,13 +388,13 @@ class BrokerService:
         self, request: broker_pb2.GetMetadataRequest, context: CallContext
     ) -> broker_pb2.GetMetadataResponse:
         """Return cluster metadata, omitting requested topics that this node does not know."""
-        await self._view.until_replayed(context)
+        await self._view.wait_until_replayed(context)
         image = self._view.image
         if request.topics:
             names = sorted({name for name in request.topics if name in image.topics})
         else:
             names = sorted(name for name, topic in image.topics.items() if topic.kind is TopicKind.RECORDS)
-        topics = [self._view.topic_info(image.topics[name]) async for name in paced(names)]
+        topics = [self._view.topic_info(image.topics[name]) async for name in iterate_with_pauses(names)]
         controller, _ = self._view.controller.controller() or NOBODY
         return broker_pb2.GetMetadataResponse(
             header=self._view.controller_header(),

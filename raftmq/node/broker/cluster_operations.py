@@ -9,13 +9,13 @@ from raftmq.common import rpc_methods
 from raftmq.common.ids import CONTROLLER_GROUP, GroupId, LogIndex, NodeId
 from raftmq.core.metadata.events import OperationKind
 from raftmq.core.metadata.feature_gates import PLACEHOLDERS
-from raftmq.core.metadata.image import MetadataImage, OperationRecord, PartitionRecord, taken
+from raftmq.core.metadata.image import MetadataImage, OperationRecord, PartitionRecord, existing_replicas
 from raftmq.core.metadata.move_estimates import Outlook
 from raftmq.errors import ClusterTooOld, InvalidArgument, NotReady, PreconditionFailed, UnknownPartition
 from raftmq.internal.v1 import repair_pb2
 from raftmq.node.broker.dispatch.deadlines import CallContext
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
-from raftmq.node.broker.dispatch.fan_out import Answers, answered, fan_out
+from raftmq.node.broker.dispatch.fan_out import Answers, fan_out, successful_responses
 from raftmq.node.broker.dispatch.method_table import (
     DECISION_LIMIT_MS,
     FanOut,
@@ -23,7 +23,7 @@ from raftmq.node.broker.dispatch.method_table import (
     StreamHandler,
     SubRequest,
     Target,
-    by_controller,
+    controller_handler,
     unary,
 )
 from raftmq.node.broker.dispatch.streaming_rpc import Stream
@@ -63,16 +63,16 @@ class OperationService:
 
     def entries(self) -> list[MethodHandler]:
         return [
-            by_controller(rpc_methods.ADD_NODE, self.begin, node_id="node"),
-            by_controller(rpc_methods.DRAIN_NODE, self.begin, node_id="node"),
-            by_controller(rpc_methods.REMOVE_NODE, self.begin, node_id="node"),
-            by_controller(rpc_methods.REPAIR_NODE, self.begin, node_id="node"),
+            controller_handler(rpc_methods.ADD_NODE, self.begin, node_id="node"),
+            controller_handler(rpc_methods.DRAIN_NODE, self.begin, node_id="node"),
+            controller_handler(rpc_methods.REMOVE_NODE, self.begin, node_id="node"),
+            controller_handler(rpc_methods.REPAIR_NODE, self.begin, node_id="node"),
             unary(rpc_methods.MOVE_REPLICA, self.begin, target=_move_target),
-            by_controller(rpc_methods.CHANGE_REPLICATION_FACTOR, self.begin),
-            by_controller(rpc_methods.BALANCE, self.begin),
-            by_controller(rpc_methods.LIST_OPERATIONS, self.list_operations),
-            by_controller(rpc_methods.GET_OPERATION, self.get_operation, operation_id="operation"),
-            by_controller(rpc_methods.CANCEL_OPERATION, self.cancel_operation, operation_id="operation"),
+            controller_handler(rpc_methods.CHANGE_REPLICATION_FACTOR, self.begin),
+            controller_handler(rpc_methods.BALANCE, self.begin),
+            controller_handler(rpc_methods.LIST_OPERATIONS, self.list_operations),
+            controller_handler(rpc_methods.GET_OPERATION, self.get_operation, operation_id="operation"),
+            controller_handler(rpc_methods.CANCEL_OPERATION, self.cancel_operation, operation_id="operation"),
             unary(rpc_methods.RECOVER, self.recover),
             unary(rpc_methods.RESTORE_LOST_RECORDS, self.restore_lost_records),
             unary(rpc_methods.GIVE_UP_LOST_RECORDS, self.give_up_lost_records),
@@ -84,7 +84,7 @@ class OperationService:
         """
         operations = self._operations
         validate_only = request.validate_only
-        timeout_ms = context.within(DECISION_LIMIT_MS)
+        timeout_ms = context.cap_to_remaining(DECISION_LIMIT_MS)
         match request:
             case cluster_pb2.AddNodeRequest(node_id=node, peer_host=host, peer_port=port):
                 begun = operations.add_node(NodeId(node), host, port, timeout_ms, validate_only=validate_only)
@@ -107,7 +107,7 @@ class OperationService:
                 begun = operations.move_replica(
                     request.topic, request.partition, source, target, timeout_ms, validate_only=validate_only
                 )
-        operation = self._described(await begun)
+        operation = self._describe_operation(await begun)
         if validate_only:
             operation.ClearField("operation_id")
             if not operation.HasField("ended"):
@@ -117,24 +117,26 @@ class OperationService:
     async def list_operations(
         self, _request: cluster_pb2.ListOperationsRequest, _context: CallContext
     ) -> cluster_pb2.ListOperationsResponse:
-        operations = [self._described(operation) for _, operation in sorted(self._view.image.operations.items())]
+        operations = [
+            self._describe_operation(operation) for _, operation in sorted(self._view.image.operations.items())
+        ]
         return cluster_pb2.ListOperationsResponse(header=self._view.controller_header(), operations=operations)
 
     async def get_operation(
         self, request: cluster_pb2.GetOperationRequest, _context: CallContext
     ) -> cluster_pb2.GetOperationResponse:
-        operation = self._described(self._operations.get(request.operation_id))
+        operation = self._describe_operation(self._operations.get(request.operation_id))
         return cluster_pb2.GetOperationResponse(header=self._view.controller_header(), operation=operation)
 
     async def cancel_operation(
         self, request: cluster_pb2.CancelOperationRequest, context: CallContext
     ) -> cluster_pb2.CancelOperationResponse:
-        cancelled = await self._operations.cancel(request.operation_id, context.within(DECISION_LIMIT_MS))
-        operation = self._described(cancelled)
+        cancelled = await self._operations.cancel(request.operation_id, context.cap_to_remaining(DECISION_LIMIT_MS))
+        operation = self._describe_operation(cancelled)
         return cluster_pb2.CancelOperationResponse(header=self._view.controller_header(), operation=operation)
 
     async def recover(self, request: cluster_pb2.RecoverRequest, _context: CallContext) -> cluster_pb2.RecoverResponse:
-        made = self._recovery.carry_out(request.plan_id) if request.plan_id else self._recovery.plan()
+        made = self._recovery.execute_plan(request.plan_id) if request.plan_id else self._recovery.plan()
         plan, survey = await made
         replaced = survey.replaced | survey.emptied
         return cluster_pb2.RecoverResponse(
@@ -165,7 +167,7 @@ class OperationService:
         if (version := self._view.image.cluster_version) < PLACEHOLDERS:
             raise ClusterTooOld(f"giving up records needs cluster version {PLACEHOLDERS}, not {version}")
         offsets = range(request.first_offset, request.last_offset + 1)
-        if not (given_up := await self._repairer.give_up(partition.group, _nodes_of(partition), offsets)):
+        if not (given_up := await self._repairer.abandon_lost_records(partition.group, _nodes_of(partition), offsets)):
             raise PreconditionFailed(
                 "these offsets contain no whole range of lost records: 'raftmq cluster status' lists those ranges"
             )
@@ -173,10 +175,12 @@ class OperationService:
 
     # -- conversion to API messages ----------------------------------------------------------------------------------
 
-    def _described(self, operation: OperationRecord) -> cluster_pb2.Operation:
+    def _describe_operation(self, operation: OperationRecord) -> cluster_pb2.Operation:
         image = self._view.image
         is_resize = operation.kind is OperationKind.CHANGE_REPLICATION_FACTOR
-        kind = OperationKind.MOVE_REPLICA if is_resize else operation.kind.written  # older clients know no more kinds
+        kind = (
+            OperationKind.MOVE_REPLICA if is_resize else operation.kind.stored_kind
+        )  # older clients know no more kinds
         is_move = kind is OperationKind.MOVE_REPLICA
         topic, partition = image.groups.get(operation.group, ("", 0)) if is_move else ("", 0)
         described = cluster_pb2.Operation(
@@ -189,7 +193,7 @@ class OperationService:
             to_node_id=operation.to_node,
             moves=operation.moves,
             moves_left=self._operations.moves_left(operation),
-            reason=self._operations.waits(operation),
+            reason=self._operations.waiting_reason_of(operation),
             replication_factor=operation.replication_factor if is_resize else 0,
         )
         described.started.FromMilliseconds(operation.wall_ms)
@@ -282,7 +286,7 @@ class BackupService:
     ) -> backup_pb2.GetLogEndResponse:
         """Return the last applied index of a Raft group. The read is linearizable."""
         group_id = GroupId(request.group_id)
-        bounds = await self._view.local_partitions.bounds(group_id, context.within(LIMIT_MS))
+        bounds = await self._view.local_partitions.bounds(group_id, context.cap_to_remaining(LIMIT_MS))
         replica = self._view.replicas.group(group_id)
         if replica is None:
             raise NotReady("the replica has just been removed from this node")
@@ -302,7 +306,7 @@ class BackupService:
         ]
 
         def merge(answers: Answers[Any, backup_pb2.ListLogEndsResponse]) -> backup_pb2.ListLogEndsResponse:
-            ends = [end for response in answered(answers) for end in response.ends]
+            ends = [end for response in successful_responses(answers) for end in response.ends]
             return backup_pb2.ListLogEndsResponse(header=self._view.header(), ends=ends)
 
         return FanOut(parts, merge, LOG_ENDS_LIMIT_MS)
@@ -313,7 +317,7 @@ class BackupService:
         """Return the ends of those requested logs that this node leads. Each read is linearizable."""
 
         async def end_of(group_id: GroupId) -> backup_pb2.LogEnd:
-            await self._view.local_partitions.bounds(group_id, context.within(QUORUM_LIMIT_MS))
+            await self._view.local_partitions.bounds(group_id, context.cap_to_remaining(QUORUM_LIMIT_MS))
             replica = self._view.replicas.group(group_id)
             if replica is None:
                 raise NotReady("the replica has just been removed from this node")
@@ -323,7 +327,7 @@ class BackupService:
                 raise NotReady("the end of the log cannot be read") from error
             return backup_pb2.LogEnd(group_id=group_id, last_index=last.index, checksum=last.chain)
 
-        ends = await fan_out([GroupId(number) for number in request.group_ids], end_of, answered)
+        ends = await fan_out([GroupId(number) for number in request.group_ids], end_of, successful_responses)
         return backup_pb2.ListLogEndsResponse(header=self._view.header(), ends=ends)
 
     def _log_target(self, request: backup_pb2.ReadLogRequest) -> Target:
@@ -353,7 +357,7 @@ class BackupService:
 
     async def read_state(self, _calls: CallDispatcher, stream: Stream) -> None:
         """Serve a ReadState stream, which takes one request and sends a replica's state back in chunks."""
-        request = await stream.unless_ended(anext(stream.requests(), None))
+        request = await stream.await_unless_ended(anext(stream.requests(), None))
         if request is None:
             return
         group_id = self._group(request.group_id)
@@ -364,7 +368,7 @@ class BackupService:
         async with aclosing(self._copies.state(group_id, LogIndex(request.min_index))) as parts:
             async for part in parts:
                 answer = backup_pb2.ReadStateResponse(part=encode_part(part).SerializeToString())
-                await stream.unless_ended(stream.send(answer))
+                await stream.await_unless_ended(stream.send(answer))
 
     def _group(self, number: int) -> GroupId:
         """Validate a Raft group id. Raises UnknownPartition, or NotReady if this node's metadata is not current."""
@@ -378,4 +382,4 @@ class BackupService:
 
 def _nodes_of(partition: PartitionRecord) -> set[NodeId]:
     """Return the nodes that may have a replica, except those whose disks were declared lost."""
-    return {replica.node for replica in taken((*partition.replicas, *partition.replicas_after))}
+    return {replica.node for replica in existing_replicas((*partition.replicas, *partition.replicas_after))}

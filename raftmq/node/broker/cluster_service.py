@@ -28,7 +28,7 @@ from raftmq.node.broker.dispatch.method_table import (
     AtNode,
     MethodHandler,
     Target,
-    by_controller,
+    controller_handler,
     unary,
 )
 from raftmq.node.broker.metadata_view import NOBODY, MetadataView, node_info
@@ -155,11 +155,11 @@ RECENT_MS = 15_000
 CLIENTS_NAMED = 10
 
 
-def restraints(
+def throttle_reports(
     backpressure: Backpressure, quotas: Quotas, image: MetadataImage, now: Tick
 ) -> list[cluster_pb2.Restraint]:
     """Report the backlog limits and client quotas that have throttled traffic on this node in the last `RECENT_MS`."""
-    return [*_backlog_throttles(backpressure, image, now), *_quotas(quotas)]
+    return [*_backlog_throttles(backpressure, image, now), *_quota_throttles(quotas)]
 
 
 def _backlog_throttles(backpressure: Backpressure, image: MetadataImage, now: Tick) -> list[cluster_pb2.Restraint]:
@@ -173,15 +173,15 @@ def _backlog_throttles(backpressure: Backpressure, image: MetadataImage, now: Ti
             del backpressure.full[group, queue]
             continue
         topic, partition = partition_of
-        behind = NamedGroup(QUEUE_GROUP, queue) if queue else backpressure.behind(group)
+        behind = NamedGroup(QUEUE_GROUP, queue) if queue else backpressure.slowest_reader(group)
         restraint = restraints.setdefault((topic, behind, full.what), cluster_pb2.Restraint(topic=topic, refuses=True))
         restraint.partitions.append(partition)
         restraint.group = behind.name if behind else ""
-        restraint.cause = _cause(topic, behind, full, is_own=bool(queue))
+        restraint.cause = _describe_throttle_cause(topic, behind, full, is_own=bool(queue))
     return list(restraints.values())
 
 
-def _cause(topic: str, behind: NamedGroup | None, full: Full, *, is_own: bool) -> str:
+def _describe_throttle_cause(topic: str, behind: NamedGroup | None, full: Full, *, is_own: bool) -> str:
     became = "kept waiting" if full.overflow.name == "BLOCK" else full.what
     if is_own:
         return f"the backlog of {behind} exceeds its limit, and records are {became}: add workers"
@@ -191,8 +191,8 @@ def _cause(topic: str, behind: NamedGroup | None, full: Full, *, is_own: bool) -
     return f"{why}, and {behind} is furthest behind: let it catch up, or delete it if it is no longer needed"
 
 
-def _quotas(quotas: Quotas) -> list[cluster_pb2.Restraint]:
-    held = quotas.recently_held(RECENT_MS / 1000)[:CLIENTS_NAMED]
+def _quota_throttles(quotas: Quotas) -> list[cluster_pb2.Restraint]:
+    held = quotas.recently_throttled(RECENT_MS / 1000)[:CLIENTS_NAMED]
     return [
         cluster_pb2.Restraint(
             cause=f"client {client} has exceeded its quota {quota}: see 'raftmq quota list'", refuses=True
@@ -223,7 +223,9 @@ class ClusterService:
             unary(rpc_methods.DESCRIBE_CLUSTER, self.describe_cluster, target=self._nodes.target),
             unary(rpc_methods.LIST_REPLICAS, self.list_replicas, target=self._nodes.target),
             unary(rpc_methods.TRANSFER_LEADER, self.transfer_leader, target=self._transfer_target),
-            by_controller(rpc_methods.RAISE_CLUSTER_VERSION, self.raise_cluster_version, version="cluster version"),
+            controller_handler(
+                rpc_methods.RAISE_CLUSTER_VERSION, self.raise_cluster_version, version="cluster version"
+            ),
         ]
 
     # -- DescribeCluster -------------------------------------------------------------------------------------------
@@ -240,7 +242,7 @@ class ClusterService:
         controllers = view.replicas.group(CONTROLLER_GROUP)
         voters = set() if controllers is None else {voter.node for voter in controllers.voters()}
         nodes = [
-            self._node(node, led[node_id], held[node_id], node_id in voters)
+            self._describe_node(node, led[node_id], held[node_id], node_id in voters)
             for node_id, node in sorted(view.image.nodes.items())
         ]
         return cluster_pb2.DescribeClusterResponse(
@@ -289,7 +291,7 @@ class ClusterService:
             enforces_permissions=security.enforces_permissions,
             suspect=any(replica.row.suspect for replica in self._view.replicas.groups.values()),
             missing_rules=() if acl_dry_run is None else map(rule_to_proto, acl_dry_run.missing_rules()),
-            nameless_clients=() if acl_dry_run is None else acl_dry_run.nameless(),
+            nameless_clients=() if acl_dry_run is None else acl_dry_run.anonymous_hosts(),
             slow_sync_ms=health.slow_sync_ms(),
             time_ms=self._view.local_partitions.wall_ms(),
             damage=health.damage(),
@@ -300,8 +302,8 @@ class ClusterService:
         )
 
     def _version(self) -> cluster_pb2.ClusterVersion:
-        standing = self._view.controller.version_standing()
-        hold = self._view.controller.upgrade.hold()
+        standing = self._view.controller.version_status()
+        hold = self._view.controller.upgrade.hold_reason()
         version = cluster_pb2.ClusterVersion(
             version=standing.version,
             newest=standing.newest,
@@ -321,7 +323,7 @@ class ClusterService:
     ) -> cluster_pb2.RaiseClusterVersionResponse:
         """Finalize an upgrade, enabling the features that were held back to allow a rollback."""
         await self._view.controller.upgrade.finish(
-            request.version, context.within(DECISION_LIMIT_MS), validate_only=request.validate_only
+            request.version, context.cap_to_remaining(DECISION_LIMIT_MS), validate_only=request.validate_only
         )
         return cluster_pb2.RaiseClusterVersionResponse(header=self._view.controller_header(), version=self._version())
 
@@ -337,7 +339,7 @@ class ClusterService:
                     led[leader[0]] += 1
         return led, held
 
-    def _node(self, node: NodeRecord, led: int, held: int, votes: bool) -> cluster_pb2.ClusterNode:
+    def _describe_node(self, node: NodeRecord, led: int, held: int, votes: bool) -> cluster_pb2.ClusterNode:
         described = cluster_pb2.ClusterNode(
             info=node_info(node),
             boot_count=node.boot_count,
@@ -349,7 +351,7 @@ class ClusterService:
         )
         silence_ms = self._view.controller.node_silence_ms(node.id.node)
         if silence_ms < SILENCE_MAX_MS:
-            described.disk_level = _DISK_LEVELS[self._view.replicas.disk_of(node.id.node)]
+            described.disk_level = _DISK_LEVELS[self._view.replicas.disk_level_of(node.id.node)]
             described.last_heard.FromMilliseconds(silence_ms)
         return described
 
@@ -358,10 +360,13 @@ class ClusterService:
     async def list_replicas(
         self, request: cluster_pb2.ListReplicasRequest, _context: CallContext
     ) -> cluster_pb2.ListReplicasResponse:
-        states = [await self._state(group, LogIndex(request.at_log_index)) for group in self._wanted(request)]
+        states = [
+            await self._describe_replica(group, LogIndex(request.at_log_index))
+            for group in self._requested_replicas(request)
+        ]
         return cluster_pb2.ListReplicasResponse(header=self._view.controller_header(), replicas=states)
 
-    def _wanted(self, request: cluster_pb2.ListReplicasRequest) -> list[Replica]:
+    def _requested_replicas(self, request: cluster_pb2.ListReplicasRequest) -> list[Replica]:
         image = self._view.image
         groups = [group for _, group in sorted(self._view.replicas.groups.items())]
         if not request.topics:
@@ -369,7 +374,7 @@ class ClusterService:
         wanted = {group_id for name in request.topics for group_id in _groups_of(name, image)}
         return [group for group in groups if group.id in wanted]
 
-    async def _state(self, replica: Replica, at: LogIndex) -> cluster_pb2.ReplicaState:
+    async def _describe_replica(self, replica: Replica, at: LogIndex) -> cluster_pb2.ReplicaState:
         """Describe a replica. The topic name is empty for the metadata Raft group and for a deleted topic."""
         status = replica.node.status()
         peers = {}

@@ -74,12 +74,12 @@ class ProduceOnce:
         present = self._producing.parts(request, topic, len(topic.partitions))
         ways = [self._producing.parts(request, topic, count) for count in former_counts(topic, self._clock.wall_ms())]
         ways = [way for way in ways if _places(way) != _places(present)]
-        counts = [await self._known(way, context) for way in ways]
-        if not any(counts) or max(counts) <= await self._known(present, context):
+        counts = [await self._count_duplicates(way, context) for way in ways]
+        if not any(counts) or max(counts) <= await self._count_duplicates(present, context):
             return present
         return ways[counts.index(max(counts))]
 
-    async def _known(self, parts: Sequence[SubRequest], context: CallContext) -> int:
+    async def _count_duplicates(self, parts: Sequence[SubRequest], context: CallContext) -> int:
         """Ask the target partitions of `parts` whether they already have the request's message id, without appending
         anything. Return the number of records in the parts for which they do.
         """

@@ -32,7 +32,7 @@ class TransientQueues(Protocol):
         """Put the records into each of the queues. Raise RaftmqError if one of them may not have all records."""
 
 
-class Routing:
+class ExchangeRouting:
     """Routes records through exchanges. `transient` is None in a cluster without an AMQP listener."""
 
     def __init__(self) -> None:

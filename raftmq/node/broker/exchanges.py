@@ -46,13 +46,13 @@ from raftmq.errors import (
 )
 from raftmq.node.broker.dispatch.deadlines import CALL_MAX_MS, UNKNOWN_NAME_WAIT_MS, CallContext
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
-from raftmq.node.broker.dispatch.method_table import MethodHandler, by_controller, unary
+from raftmq.node.broker.dispatch.method_table import MethodHandler, controller_handler, unary
 from raftmq.node.broker.dispatch.request_validation import duration_ms, expect_named
 from raftmq.node.broker.metadata_view import MetadataView, RoundRobin
 from raftmq.node.broker.produce import PLAIN_RECORDS_MAX, TIMEOUT_MAX_MS
 from raftmq.node.controller.proposal_batching import Decide
-from raftmq.node.net.interceptor import told
-from raftmq.node.scheduling.scheduler import paced
+from raftmq.node.net.interceptor import to_client_error
+from raftmq.node.scheduling.scheduler import iterate_with_pauses
 from raftmq.v1 import broker_pb2, exchanges_pb2, types_pb2
 
 TOPICS_MAX = 1_000
@@ -94,7 +94,7 @@ class RoutingCounts:
     def __init__(self) -> None:
         self._counts: dict[str, ExchangeCounts] = {}
 
-    def of(self, exchange: str) -> ExchangeCounts:
+    def for_exchange(self, exchange: str) -> ExchangeCounts:
         """Return the mutable counters of `exchange`."""
         if exchange not in self._counts and len(self._counts) >= COUNTED_MAX:
             exchange = OTHERS
@@ -124,10 +124,10 @@ class PublishMethod:
         self, request: exchanges_pb2.PublishRequest, context: CallContext
     ) -> exchanges_pb2.PublishResponse:
         _check(request)
-        context = context.narrowed(duration_ms(request, "timeout", CALL_MAX_MS, low=1, high=TIMEOUT_MAX_MS))
+        context = context.with_time_limit(duration_ms(request, "timeout", CALL_MAX_MS, low=1, high=TIMEOUT_MAX_MS))
         route, transient, version = await self.route(request, context)
         is_routed = bool(route.topics or transient)
-        counts = self._counts.of(request.exchange)
+        counts = self._counts.for_exchange(request.exchange)
         counts.published += 1
         counts.unroutable += not is_routed
         if request.mandatory and not is_routed:
@@ -138,7 +138,7 @@ class PublishMethod:
             )
         _check_amount(request, len(route.topics) + bool(transient))
         # These tasks never outlive the call and never raise.
-        inner = replace(context.narrowed(max(1, context.remaining_ms - MARGIN_MS)), caller=NODE)
+        inner = replace(context.with_time_limit(max(1, context.remaining_ms - MARGIN_MS)), caller=NODE)
         results = await asyncio.gather(*(self._append(topic, request, inner) for topic in route.topics))
         if transient:
             results.append(await self._deliver(transient, request, results, inner))
@@ -162,7 +162,7 @@ class PublishMethod:
         check_routing_key(request.routing_key, "routing_key")
         _check_headers(request.headers)
         # The metadata must include all bindings that existed before this process started.
-        await self._view.until_replayed(context)
+        await self._view.wait_until_replayed(context)
         await self._until_version(request.min_metadata_version, context)
         headers = [(header.name, header.value) for header in request.headers]
         leader_retry = self._dispatcher.leader_retry(context)
@@ -178,7 +178,7 @@ class PublishMethod:
                     raise
                 await leader_retry.wait_after(error, UNKNOWN_NAME_WAIT_MS)
             else:
-                return route.unless_refused(), transient, image.version
+                return route.raise_if_refused(), transient, image.version
 
     async def _until_version(self, version: int, context: CallContext) -> None:
         leader_retry = self._dispatcher.leader_retry(context)
@@ -198,7 +198,7 @@ class PublishMethod:
             produce = self._produce(topic, request)
             answer = await self._dispatcher.call(rpc_methods.PRODUCE, produce, context)
         except Exception as error:  # noqa: BLE001  of one topic; the others have results of their own
-            result.error.CopyFrom(told(rpc_methods.PUBLISH.path, error))
+            result.error.CopyFrom(to_client_error(rpc_methods.PUBLISH.path, error))
             return result
         if not answer.results:
             partition = result.partitions.add(partition=answer.receipt.partition, high_watermark=answer.high_watermark)
@@ -241,10 +241,10 @@ class PublishMethod:
                     f"{RECORDS_MAX} copies",
                     field="records",
                 )
-            limit_ms = context.within(DELIVERY_MS)
+            limit_ms = context.cap_to_remaining(DELIVERY_MS)
             await self._view.routing.deliver(queues, request.exchange, request.routing_key, records, limit_ms)
         except RaftmqError as error:
-            result.error.CopyFrom(told(rpc_methods.PUBLISH.path, error))
+            result.error.CopyFrom(to_client_error(rpc_methods.PUBLISH.path, error))
         return result
 
     def _produce(self, topic: str, request: exchanges_pb2.PublishRequest) -> broker_pb2.ProduceRequest:
@@ -350,21 +350,21 @@ class ExchangeService:
         self._publishing = publishing
 
     def entries(self) -> list[MethodHandler]:
-        declare = self._view.understood(
-            by_controller(rpc_methods.DECLARE_EXCHANGE, self.declare_exchange, name="exchange"),
+        declare = self._view.require_controller_version(
+            controller_handler(rpc_methods.DECLARE_EXCHANGE, self.declare_exchange, name="exchange"),
             SQS,
             lambda request: request.HasField("replaced_label") or request.label.startswith(SNS),
         )
-        bind = self._view.understood(
-            by_controller(rpc_methods.BIND, self.bind, exchange="exchange"),
+        bind = self._view.require_controller_version(
+            controller_handler(rpc_methods.BIND, self.bind, exchange="exchange"),
             SQS,
             lambda request: request.HasField("replaced") or request.binding.label.startswith(SNS),
         )
         return [
-            self._view.understood(declare, AMQP, lambda request: request.label),
-            by_controller(rpc_methods.DELETE_EXCHANGE, self.delete_exchange, name="exchange"),
-            self._view.understood(bind, AMQP, lambda request: request.binding.label),
-            by_controller(rpc_methods.UNBIND, self.unbind, exchange="exchange"),
+            self._view.require_controller_version(declare, AMQP, lambda request: request.label),
+            controller_handler(rpc_methods.DELETE_EXCHANGE, self.delete_exchange, name="exchange"),
+            self._view.require_controller_version(bind, AMQP, lambda request: request.binding.label),
+            controller_handler(rpc_methods.UNBIND, self.unbind, exchange="exchange"),
             unary(rpc_methods.LIST_EXCHANGES, self.list_exchanges),
             unary(rpc_methods.TRACE_ROUTE, self.trace_route),
             unary(rpc_methods.PUBLISH, self._publishing.publish),
@@ -381,12 +381,12 @@ class ExchangeService:
             wanted = decisions.ExchangeDeclared(name, _kind_of(request), request.alternate_exchange, label)
             decide = partial(decisions.declare_exchange, wanted=wanted)
         image = await self._decide(decide, context, validate_only=request.validate_only)
-        return self._changed(exchanges_pb2.DeclareExchangeResponse, image, request.name, brief=request.brief)
+        return self._change_response(exchanges_pb2.DeclareExchangeResponse, image, request.name, brief=request.brief)
 
     async def delete_exchange(
         self, request: exchanges_pb2.DeleteExchangeRequest, context: CallContext
     ) -> exchanges_pb2.DeleteExchangeResponse:
-        names = partial(self._dispatcher.sees(context.caller), Resource.EXCHANGE)
+        names = partial(self._dispatcher.visibility_filter(context.caller), Resource.EXCHANGE)
         image = await self._decide(
             lambda image: decisions.delete_exchange(image, request.name, force=request.force, names=names), context
         )
@@ -399,14 +399,16 @@ class ExchangeService:
             change = partial(decisions.rebind, before=_binding_of(request.replaced))
         decide = partial(change, exchange=request.exchange, binding=_binding_of(request.binding))
         image = await self._decide(decide, context, validate_only=request.validate_only)
-        return self._changed(exchanges_pb2.BindResponse, image, request.exchange, brief=request.brief)
+        return self._change_response(exchanges_pb2.BindResponse, image, request.exchange, brief=request.brief)
 
     async def unbind(self, request: exchanges_pb2.UnbindRequest, context: CallContext) -> exchanges_pb2.UnbindResponse:
         binding = _binding_of(request.binding)
         image = await self._decide(lambda image: decisions.unbind(image, request.exchange, binding), context)
-        return self._changed(exchanges_pb2.UnbindResponse, image, request.exchange, brief=request.brief)
+        return self._change_response(exchanges_pb2.UnbindResponse, image, request.exchange, brief=request.brief)
 
-    def _changed(self, response_class: type[Changed], image: MetadataImage, name: str, *, brief: bool) -> Changed:
+    def _change_response(
+        self, response_class: type[Changed], image: MetadataImage, name: str, *, brief: bool
+    ) -> Changed:
         """Build the response to an exchange change, from the exchange's state in the metadata `image`."""
         exchange = image.exchanges.get(name)
         if exchange is None:
@@ -421,15 +423,15 @@ class ExchangeService:
     async def list_exchanges(
         self, request: exchanges_pb2.ListExchangesRequest, context: CallContext
     ) -> exchanges_pb2.ListExchangesResponse:
-        await self._view.until_replayed(context)
+        await self._view.wait_until_replayed(context)
         image = self._view.image
         names = {name for name in request.names if name in image.exchanges} if request.names else image.exchanges.keys()
         header = self._view.controller_header()
         response = exchanges_pb2.ListExchangesResponse(header=header, metadata_version=image.version)
-        async for name in paced(sorted(names)):
+        async for name in iterate_with_pauses(sorted(names)):
             info = response.exchanges.add()
             info.CopyFrom(_info(image.exchanges[name], brief=True))
-            async for binding in paced(() if request.brief else image.exchanges[name].bindings):
+            async for binding in iterate_with_pauses(() if request.brief else image.exchanges[name].bindings):
                 info.bindings.append(wire_binding(binding))
         return response
 

@@ -74,7 +74,7 @@ class FetchMethod:
             raise InvalidArgument(
                 f"min_offset must be at most {OFFSET_MAX}, but is {request.min_offset}", field="min_offset"
             )
-        limits(request)
+        validate_limits(request)
         if request.isolation not in _SIGHTS:
             raise InvalidArgument(f"isolation level {request.isolation} is not supported", field="isolation")
         # The waits for records and for the minimum high watermark are added to the wait for a leader.
@@ -97,7 +97,7 @@ class FetchMethod:
     ) -> broker_pb2.FetchResponse:
         topic = self._view.topic(request.topic, topic_id=request.topic_id)
         partition = self._view.partition(topic, request.partition)
-        (max_bytes, min_bytes), wait_ms = limits(request), max_wait_ms(request)
+        (max_bytes, min_bytes), wait_ms = validate_limits(request), max_wait_ms(request)
         local_partitions, group, offset, least = (
             self._view.local_partitions, partition.group, Offset(request.offset), Offset(request.min_offset)
         )  # fmt: skip
@@ -110,7 +110,9 @@ class FetchMethod:
             )
         else:
             if least:
-                await local_partitions.reached(group, least, context.within(max(wait_ms, MIN_OFFSET_WAIT_MS)))
+                await local_partitions.wait_for_offset(
+                    group, least, context.cap_to_remaining(max(wait_ms, MIN_OFFSET_WAIT_MS))
+                )
             fetched = await local_partitions.fetch(
                 group, offset, max_bytes, min_bytes, context.wait_ms(wait_ms), sight, memory=memory
             )
@@ -221,7 +223,7 @@ async def unpack(
             memory.resize(memory.size + sum(map(types_pb2.Record.ByteSize, records)))
         if must_pause():
             await pause()
-        for position, record in _placed(row, records, offset):
+        for position, record in _records_with_offsets(row, records, offset):
             # Count the offset and timestamp too. They dominate a small record, and a million empty records can compress
             # to 100 bytes.
             size += response.records.add(offset=position, append_time_ms=row.wall_ms, record=record).ByteSize()
@@ -234,7 +236,9 @@ async def unpack(
                 await pause()
 
 
-def _placed(row: BatchRow, records: Sequence[types_pb2.Record], offset: int) -> Iterator[tuple[int, types_pb2.Record]]:
+def _records_with_offsets(
+    row: BatchRow, records: Sequence[types_pb2.Record], offset: int
+) -> Iterator[tuple[int, types_pb2.Record]]:
     """Yield the records of a batch from `offset` on, with their offsets."""
     if not row.span:
         for position in range(max(offset, row.base_offset), row.next_offset):
@@ -247,7 +251,7 @@ def _placed(row: BatchRow, records: Sequence[types_pb2.Record], offset: int) -> 
             yield position, record
 
 
-def limits(request: broker_pb2.FetchRequest) -> tuple[int, int]:
+def validate_limits(request: broker_pb2.FetchRequest) -> tuple[int, int]:
     """Validate the size limits of a fetch request, and return (max_bytes, min_bytes) with defaults applied."""
     max_bytes = request.max_bytes or MAX_BYTES_DEFAULT
     min_bytes = request.min_bytes or 1
@@ -271,7 +275,7 @@ HINT_WAIT_MS = 1_000
 async def subscribe(dispatcher: CallDispatcher, stream: Stream) -> None:
     """Serve one stream until it has an error, or the client has closed its side and used up its credit."""
     requests = stream.requests()
-    first = await stream.unless_ended(anext(requests, None))
+    first = await stream.await_unless_ended(anext(requests, None))
     if first is None:
         return
     fetch = _first_fetch(first)
@@ -290,26 +294,26 @@ async def subscribe(dispatcher: CallDispatcher, stream: Stream) -> None:
     granting = asyncio.create_task(follow(), name="subscribe-credit")
     granting.add_done_callback(stream.end_if_failed)
     record_bytes = RECORD_BYTES
-    dispatcher.readers.came(fetch.topic)  # also while it has no credit
+    dispatcher.readers.note_reader_joined(fetch.topic)  # also while it has no credit
     try:
-        while await stream.unless_ended(credit.positive()):
+        while await stream.await_unless_ended(credit.wait_for_credit()):
             # A client that grants a few records at a time must not cause a mebibyte to be read each time. Wasted reads
             # stay close to the size of the previous response.
             fetch.max_bytes = min(credit.bytes, credit.items * record_bytes, ANSWER_BYTES_MAX)
-            answer = await stream.unless_ended(_fetch(dispatcher, fetch, stream.caller))
-            _within(credit, answer)
+            answer = await stream.await_unless_ended(_fetch(dispatcher, fetch, stream.caller))
+            _trim_to_credit(credit, answer)
             if answer.batches:
                 record_bytes = _mean_bytes(answer)
                 # A SubscribeResponse has the same field numbers, so the serialized bytes are identical.
                 await stream.send(answer)
             fetch.offset = answer.next_offset
     finally:
-        dispatcher.readers.went(fetch.topic)
+        dispatcher.readers.note_reader_left(fetch.topic)
         granting.cancel()
         await asyncio.wait({granting})
 
 
-def _within(credit: Credit, answer: broker_pb2.FetchResponse) -> None:
+def _trim_to_credit(credit: Credit, answer: broker_pb2.FetchResponse) -> None:
     """Deduct a fetch response from the stream's credit, and drop the batches that exceed it.
 
     The first batch is always kept.
@@ -353,7 +357,7 @@ def _first_fetch(request: broker_pb2.SubscribeRequest) -> broker_pb2.FetchReques
 async def _fetch(
     dispatcher: CallDispatcher, request: broker_pb2.FetchRequest, caller: Caller
 ) -> broker_pb2.FetchResponse:
-    context = CallContext.starting(CALL_MAX_MS, caller)
+    context = CallContext.for_new_call(CALL_MAX_MS, caller)
     try:
         target = await dispatcher.target(rpc_methods.FETCH, request, context)
         assert isinstance(target, Target), "one partition is read"

@@ -45,7 +45,7 @@ class Lag:
 
 def group_partitions(group: ConsumerGroup, image: MetadataImage) -> list[TopicPartition]:
     """Return the existing partitions that the consumer group's members read or that have committed offsets."""
-    read = {key for topic in group.facts.values() for key in topic.every()}
+    read = {key for topic in group.facts.values() for key in topic.all_partitions()}
     read.update(classic_owners(group, image))
     return sorted(key for key in read | group.offsets.keys() if key.topic_id in image.topic_names)
 
@@ -68,7 +68,7 @@ def has_left(group: ConsumerGroup, topic: TopicRecord) -> bool:
     """Return whether a consumer group has members but none of them reads `topic`. If so, the group's committed offsets
     in that topic do not count as lag.
     """
-    return group.size > 0 and not group.reads(topic.topic_id, topic.name)
+    return group.size > 0 and not group.uses_topic(topic.topic_id, topic.name)
 
 
 def topics_by_id(image: MetadataImage) -> dict[int, TopicRecord]:
@@ -87,7 +87,7 @@ async def _offsets(
     Partitions whose leaders do not respond are omitted.
     """
     # The request may have used its one forwarding hop to get here. These are new calls and may be forwarded.
-    node_context = replace(context.narrowed(ASK_WITHIN_MS), caller=NODE, forwarded=False)
+    node_context = replace(context.with_time_limit(ASK_WITHIN_MS), caller=NODE, forwarded=False)
     requests: dict[int, broker_pb2.ListOffsetsRequest] = {}
     for key, position in positions.items():
         if key.topic_id not in requests:
@@ -114,7 +114,7 @@ async def _offsets(
     return offsets_by_partition
 
 
-def _committed(group: ConsumerGroup, key: TopicPartition) -> int:
+def _committed_offset(group: ConsumerGroup, key: TopicPartition) -> int:
     return group.offsets[key].position.offset if key in group.offsets else 0
 
 
@@ -137,7 +137,7 @@ async def lags(
     context: CallContext,
 ) -> dict[TopicPartition, Lag]:
     """Return the consumer group's lag per partition, omitting partitions whose leaders do not respond."""
-    committed = {key: _committed(group, key) for key in wanted}
+    committed = {key: _committed_offset(group, key) for key in wanted}
     partition_offsets = await _offsets(dispatcher, committed, topics, context)
     return {
         key: _lag(offsets, committed[key], _appended_ms(offsets), now_ms) for key, offsets in partition_offsets.items()
@@ -172,15 +172,15 @@ class LagWatch:
     async def run(self) -> None:
         while True:
             await next_turn(INTERVAL_S)
-            await self.look()
+            await self.poll_lag()
 
-    async def look(self) -> None:
+    async def poll_lag(self) -> None:
         """Poll the lag of all consumer groups once."""
         groups = self._coordinator.led_groups()
         image = self._image()
         topics = topics_by_id(image) if groups else {}
         readers = self._readers(groups, image, topics)
-        ends = await self._ask({key: OFFSET_MAX for _, committed in readers for key in committed}, topics)
+        ends = await self._request_offsets({key: OFFSET_MAX for _, committed in readers for key in committed}, topics)
         lag_rows: list[tuple[str, str, int, Lag]] = []
         before = self._appended_ms
         self._appended_ms = {}
@@ -188,7 +188,7 @@ class LagWatch:
             firsts = {key: max(offset, ends[key].log_start_offset) for key, offset in committed.items() if key in ends}
             behind = {key: first for key, first in firsts.items() if first < ends[key].high_watermark}
             unknown = {key: first for key, first in behind.items() if (key, first) not in before}
-            for key, offsets in (await self._ask(unknown, topics)).items():
+            for key, offsets in (await self._request_offsets(unknown, topics)).items():
                 if (appended_ms := _appended_ms(offsets)) is not None:
                     before[key, unknown[key]] = appended_ms
             self._appended_ms.update((place, before[place]) for place in behind.items() if place in before)
@@ -215,11 +215,11 @@ class LagWatch:
             if not left:
                 break
             wanted = [key for key in group_partitions(group, image) if not has_left(group, topics[key.topic_id])][:left]
-            readers.append((group.name, {key: _committed(group, key) for key in wanted}))
+            readers.append((group.name, {key: _committed_offset(group, key) for key in wanted}))
             left -= len(wanted)
         return readers
 
-    async def _ask(
+    async def _request_offsets(
         self, positions: Mapping[TopicPartition, int], topics: Mapping[int, TopicRecord]
     ) -> dict[TopicPartition, broker_pb2.PartitionOffsets]:
         """Request offsets without waiting for a leader election, which would delay the metrics of all
@@ -228,7 +228,7 @@ class LagWatch:
         if not positions:
             return {}
         return await _offsets(
-            self._dispatcher, positions, topics, CallContext.starting(LAG_LIMIT_MS, NODE, wait_for_leader=False)
+            self._dispatcher, positions, topics, CallContext.for_new_call(LAG_LIMIT_MS, NODE, wait_for_leader=False)
         )
 
 
@@ -268,7 +268,7 @@ class GroupAdminService:
         self, request: groups_pb2.DescribeConsumerGroupRequest, context: CallContext
     ) -> groups_pb2.DescribeConsumerGroupResponse:
         at = self._groups.coordinator_of(request.group, create=False)
-        await self._coordinator.confirmed(at, context.within(LIMIT_MS))
+        await self._coordinator.linearizable_state(at, context.cap_to_remaining(LIMIT_MS))
         group = self._coordinator.group(at, request.group)
         image = self._view.image
         response = groups_pb2.DescribeConsumerGroupResponse(
@@ -299,8 +299,8 @@ class GroupAdminService:
             client_id=member.client_id,
             rack=member.rack,
             topics=member.topics,
-            assigned=partitions_of(group.assigned(member.member_id), names),
-            revoking=partitions_of(group.revoking(member.member_id), names),
+            assigned=partitions_of(group.assigned_partitions(member.member_id), names),
+            revoking=partitions_of(group.partitions_to_revoke(member.member_id), names),
         )
         described.session_timeout.FromMilliseconds(member.session_timeout_ms)
         described.last_heard.FromMilliseconds(self._coordinator.silence_ms(at, group.name, member.member_id))
@@ -321,7 +321,7 @@ class GroupAdminService:
         self, request: groups_pb2.ResetOffsetsRequest, context: CallContext
     ) -> groups_pb2.ResetOffsetsResponse:
         at = self._groups.coordinator_of(request.group, create=False)
-        machine = await self._coordinator.confirmed(at, context.within(LIMIT_MS))
+        machine = await self._coordinator.linearizable_state(at, context.cap_to_remaining(LIMIT_MS))
         topic = self._view.topic(request.topic.topic, "topic.topic", request.topic.topic_id)
         group = machine.groups.get(request.group) or ConsumerGroup(request.group)
         group.expect_empty()
@@ -338,11 +338,13 @@ class GroupAdminService:
             key = TopicPartition(topic.topic_id, bound.partition)
             committed = group.offsets.get(key)
             before = None if committed is None else committed.position.offset
-            after = _wanted(request, bound, before)
+            after = _reset_target(request, bound, before)
             positions.append((key, Position(after, request.metadata)))
             response.offsets.add(partition=bound.partition, before=before, after=after)
         if not request.dry_run:
-            await self._coordinator.change(at, request.group, SetOffsets(tuple(positions)), context.within(LIMIT_MS))
+            await self._coordinator.change(
+                at, request.group, SetOffsets(tuple(positions)), context.cap_to_remaining(LIMIT_MS)
+            )
         return response
 
     async def _bounds(
@@ -372,23 +374,25 @@ class GroupAdminService:
         at = self._groups.coordinator_of(request.group, create=False)
         topic = self._view.topic(request.topic.topic, "topic.topic", request.topic.topic_id)
         keys = tuple(TopicPartition(topic.topic_id, number) for number in self._numbers(request.topic, topic))
-        machine = await self._coordinator.confirmed(at, context.within(LIMIT_MS))
+        machine = await self._coordinator.linearizable_state(at, context.cap_to_remaining(LIMIT_MS))
         group = machine.groups.get(request.group)
         unread_in = 0
         if group is not None and group.size and self._view.image.cluster_version >= OFFSETS_LEFT:
-            if group.reads(topic.topic_id, topic.name):
+            if group.uses_topic(topic.topic_id, topic.name):
                 raise GroupNotEmpty(
                     f"members of consumer group {group.name} read topic {topic.name}: stop them first", field="group"
                 )
             unread_in = group.generation
-        await self._coordinator.change(at, request.group, DeleteOffsets(keys, unread_in), context.within(LIMIT_MS))
+        await self._coordinator.change(
+            at, request.group, DeleteOffsets(keys, unread_in), context.cap_to_remaining(LIMIT_MS)
+        )
         return groups_pb2.DeleteOffsetsResponse(header=self._view.header(at))
 
     async def delete_group(
         self, request: groups_pb2.DeleteConsumerGroupRequest, context: CallContext
     ) -> groups_pb2.DeleteConsumerGroupResponse:
         at = self._groups.coordinator_of(request.group, create=False)
-        await self._coordinator.change(at, request.group, DeleteGroup(), context.within(LIMIT_MS))
+        await self._coordinator.change(at, request.group, DeleteGroup(), context.cap_to_remaining(LIMIT_MS))
         return groups_pb2.DeleteConsumerGroupResponse(header=self._view.header(at))
 
 
@@ -399,7 +403,9 @@ def _check_topic(wanted: groups_pb2.TopicPartitions) -> None:
         raise InvalidArgument(f"at most {groups.OFFSETS_MAX} partitions are allowed", field="topic.partitions")
 
 
-def _wanted(request: groups_pb2.ResetOffsetsRequest, bounds: broker_pb2.PartitionOffsets, before: int | None) -> int:
+def _reset_target(
+    request: groups_pb2.ResetOffsetsRequest, bounds: broker_pb2.PartitionOffsets, before: int | None
+) -> int:
     """Return the offset to reset a partition to, clamped to its bounds."""
     match request.WhichOneof("to"):
         case "earliest":

@@ -79,7 +79,7 @@ def _member_id(text: str) -> None:
         )
 
 
-def _text(text: str, field: str) -> str:
+def _validate_text(text: str, field: str) -> str:
     if len(text) > _TEXT_MAX or not text.isprintable():
         raise InvalidArgument(f"must be printable and have at most {_TEXT_MAX} characters", field=field)
     return text
@@ -90,8 +90,8 @@ def check_heartbeat(request: groups_pb2.HeartbeatRequest) -> None:
     _member_id(request.member_id)
     if request.instance_id:
         _name(request.instance_id, "instance_id")
-    _text(request.client_id, "client_id")
-    _text(request.rack, "rack")
+    _validate_text(request.client_id, "client_id")
+    _validate_text(request.rack, "rack")
     if len(request.topics) > TOPICS_MAX:
         raise InvalidArgument(f"at most {TOPICS_MAX} topics are allowed, but got {len(request.topics)}", field="topics")
     for position, topic in enumerate(request.topics):
@@ -107,7 +107,7 @@ def check_heartbeat(request: groups_pb2.HeartbeatRequest) -> None:
     _timeout_ms(request, "rebalance_timeout", REBALANCE_DEFAULT_MS)
 
 
-def beat_of(request: groups_pb2.HeartbeatRequest, ids: Mapping[str, int]) -> MemberHeartbeat:
+def to_member_heartbeat(request: groups_pb2.HeartbeatRequest, ids: Mapping[str, int]) -> MemberHeartbeat:
     """Convert a heartbeat request to the coordinator's ``MemberHeartbeat``. `ids` maps existing topic names to ids.
 
     Owned partitions of other topics are ignored; see ``expect_known``.
@@ -309,11 +309,13 @@ class GroupService:
         ids = self._ids(at, request)
         if not self._view.controller.is_current():
             expect_known(request, ids)
-        beat = beat_of(request, ids)
+        beat = to_member_heartbeat(request, ids)
         if beat.assignor is Assignor.RANGE:
             self._view.expect_version(RANGE_ASSIGNOR, "assignor")
         wait_ms = min(heartbeat_wait_ms(request), max(0, context.remaining_ms - PENDING_INTERVAL_MS))
-        standing = await self._coordinator.heartbeat(at, request.group, beat, wait_ms, context.within(LIMIT_MS))
+        standing = await self._coordinator.heartbeat(
+            at, request.group, beat, wait_ms, context.cap_to_remaining(LIMIT_MS)
+        )
         names = {key.topic_id: name for key in standing.assigned if (name := self.names().get(key.topic_id))}
         names.update(standing.topics)
         response = groups_pb2.HeartbeatResponse(
@@ -347,7 +349,7 @@ class GroupService:
         self, request: groups_pb2.CommitOffsetsRequest, context: CallContext
     ) -> groups_pb2.CommitOffsetsResponse:
         at = self.coordinator_of(request.group, create=True)
-        if request.from_mirror and not await self._view.controller.catch_up(context.within(LIMIT_MS) // 2):
+        if request.from_mirror and not await self._view.controller.catch_up(context.cap_to_remaining(LIMIT_MS) // 2):
             raise NotReady("this node cannot confirm that the topics are still mirrored: the controller is unreachable")
         wanted, refused = positions_of(request, self._view)
         errors: list[RaftmqError | None] = []
@@ -375,17 +377,17 @@ class GroupService:
             if request.member_id and not rewind and self._view.image.cluster_version >= FORWARDED_COMMITS:
                 group = self._coordinator.machine(at).groups.get(request.group)
                 commit = replace(commit, forbids_rewind=group is not None and group.classic is not None)
-            return await self._coordinator.change(at, request.group, commit, context.within(LIMIT_MS))
+            return await self._coordinator.change(at, request.group, commit, context.cap_to_remaining(LIMIT_MS))
 
         transaction = request.transaction
 
         async def enlist() -> None:
-            await self._view.transactions.enlist(transaction, [], [request.group], context.within(LIMIT_MS))
+            await self._view.transactions.enlist(transaction, [], [request.group], context.cap_to_remaining(LIMIT_MS))
 
         producer_id = ProducerId(transaction.producer_id)
         epoch = transaction.producer_epoch
         commit = replace(commit, producer_id=producer_id, producer_epoch=epoch)
-        timeout_ms = context.within(LIMIT_MS)
+        timeout_ms = context.cap_to_remaining(LIMIT_MS)
         return await self._coordinator.commit_enlisted(at, request.group, commit, enlist, timeout_ms)
 
     def _fetch_target(self, request: groups_pb2.FetchOffsetsRequest) -> Target:
@@ -398,7 +400,7 @@ class GroupService:
         self, request: groups_pb2.FetchOffsetsRequest, context: CallContext
     ) -> groups_pb2.FetchOffsetsResponse:
         at = self.coordinator_of(request.group, create=bool(request.member_id))
-        machine = await self._coordinator.confirmed(at, context.within(LIMIT_MS))
+        machine = await self._coordinator.linearizable_state(at, context.cap_to_remaining(LIMIT_MS))
         group = machine.groups.get(request.group)
         response = groups_pb2.FetchOffsetsResponse(header=self._view.header(at))
         if group is None and request.member_id:
@@ -413,9 +415,9 @@ class GroupService:
                     field="member_epoch",
                 )
         names = self.names()
-        wanted = self._wanted(request)
+        wanted = self._requested_partitions(request)
         if request.member_id:
-            assigned = group.assigned(request.member_id)
+            assigned = group.assigned_partitions(request.member_id)
             owned = [key for key in assigned if group.owners[key].since <= request.member_epoch]
             response.assigned.extend(partitions_of(owned, names))
         doubtful = [key for key in group.pending if _is_among(key, wanted)]
@@ -444,7 +446,7 @@ class GroupService:
                     entry.committed_at.FromMilliseconds(committed.wall_ms)
         return response
 
-    def _wanted(self, request: groups_pb2.FetchOffsetsRequest) -> _Wanted:
+    def _requested_partitions(self, request: groups_pb2.FetchOffsetsRequest) -> _Wanted:
         if not request.topics:
             return None
         wanted: set[tuple[int, int | None]] = set()
@@ -484,7 +486,7 @@ class GroupService:
         if topic is None or not request.HasField("coordinator"):
             return response
         at = topic.partitions[request.coordinator].group
-        machine = await self._coordinator.confirmed(at, context.within(LIMIT_MS))
+        machine = await self._coordinator.linearizable_state(at, context.cap_to_remaining(LIMIT_MS))
         for name, group in sorted(machine.groups.items()):
             topics = sorted({topic for member in group.members.values() for topic in member.topics})
             response.groups.add(group=name, members=group.size, group_epoch=group.epoch, topics=topics)

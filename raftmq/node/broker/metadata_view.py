@@ -12,7 +12,7 @@ from typing import Any, NoReturn, Protocol
 from raftmq.common.ids import GroupId, NodeId, Offset, PartitionId, Term
 from raftmq.core.consumer_groups.types import TopicPartition
 from raftmq.core.metadata.cross_protocol_queues import limiting_groups
-from raftmq.core.metadata.feature_gates import raised_to
+from raftmq.core.metadata.feature_gates import raise_version
 from raftmq.core.metadata.image import MetadataImage, NodeRecord, PartitionRecord, TopicRecord
 from raftmq.core.partition.message_deduplication import DEFAULT_WINDOW
 from raftmq.core.partition.state_machine import PartitionMachine
@@ -29,7 +29,7 @@ from raftmq.errors import (
 )
 from raftmq.node.broker.dispatch.deadlines import CallContext
 from raftmq.node.broker.dispatch.method_table import DECISION_LIMIT_MS, MethodHandler, Responders
-from raftmq.node.broker.exchange_routing import Routing
+from raftmq.node.broker.exchange_routing import ExchangeRouting
 from raftmq.node.controller.controller import Controller
 from raftmq.node.controller.proposal_batching import Decide
 from raftmq.node.partition.leader.append import Ack, AppendRequest, TopicLimits
@@ -101,7 +101,7 @@ class MetadataView:
         self.transactions: TransactionParts = transactions or _NoTransactions()
         self.temporary_queues: Callable[[], Iterable[tuple[str, queue_pb2.TemporaryQueue]]] = tuple
         """Returns this node's in-memory queues, each with the topic whose ACLs apply. The AMQP listener sets it."""
-        self.routing = Routing()
+        self.routing = ExchangeRouting()
         self._limits: dict[int, tuple[TopicRecord, TopicLimits]] = {}
         """The results of ``append_limits`` by topic id, which are valid while the metadata is `_limits_image`."""
         self._limits_image: object = None
@@ -227,7 +227,7 @@ class MetadataView:
                 metadata={"needed_version": str(needed), "cluster_version": str(version)},
             )
 
-    async def until_replayed(self, context: CallContext) -> None:
+    async def wait_until_replayed(self, context: CallContext) -> None:
         """Wait until this node's metadata includes everything that was committed when the node started.
 
         Raises NotReady after one second or at the call's deadline, so that the client can try another node.
@@ -239,7 +239,9 @@ class MetadataView:
             await asyncio.sleep(REPLAY_PAUSE_MS / 1000)
             waited_ms += REPLAY_PAUSE_MS
 
-    def understood(self, entry: MethodHandler, version: int, needs: Callable[[Any], object]) -> MethodHandler:
+    def require_controller_version(
+        self, entry: MethodHandler, version: int, needs: Callable[[Any], object]
+    ) -> MethodHandler:
         """Wrap a controller method for rolling upgrades, so that a request which uses new fields is rejected while the
         controller leader runs a release that does not know them.
 
@@ -254,7 +256,7 @@ class MetadataView:
             leader = self.controller.controller()
             node = None if leader is None or image.cluster_version >= version else image.nodes.get(leader[0])
             if node is not None and node.max_cluster_version < version and needs(request):
-                raised_to(version, image, ())
+                raise_version(version, image, ())
             return find(request)
 
         return replace(entry, target=target)
@@ -264,7 +266,7 @@ class MetadataView:
 
         This node must be the controller leader. Raises the errors of ``Controller.decide``.
         """
-        await self.controller.decide(decide, context.within(DECISION_LIMIT_MS))
+        await self.controller.decide(decide, context.cap_to_remaining(DECISION_LIMIT_MS))
 
     # -- conversion to API messages --------------------------------------------------------------------------------
 

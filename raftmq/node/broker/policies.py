@@ -13,7 +13,7 @@ from raftmq.common.virtual_hosts import VirtualHost
 from raftmq.core.metadata import feature_gates, policies
 from raftmq.core.metadata.policies import PolicyDeleted, PolicySet
 from raftmq.node.broker.dispatch.deadlines import CallContext
-from raftmq.node.broker.dispatch.method_table import DECISION_LIMIT_MS, MethodHandler, Target, by_controller, unary
+from raftmq.node.broker.dispatch.method_table import DECISION_LIMIT_MS, MethodHandler, Target, controller_handler, unary
 from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.controller.policy_rollout import PolicyRollout
 from raftmq.node.controller.proposal_batching import Decide
@@ -28,10 +28,13 @@ class PolicyMethods:
     def entries(self) -> list[MethodHandler]:
         changes = (
             unary(rpc_methods.SET_POLICY, self.set_policy, target=_set_target),
-            by_controller(rpc_methods.DELETE_POLICY, self.delete_policy, name="policy"),
+            controller_handler(rpc_methods.DELETE_POLICY, self.delete_policy, name="policy"),
         )
         return [
-            *(self._view.understood(change, feature_gates.POLICIES, lambda _: True) for change in changes),
+            *(
+                self._view.require_controller_version(change, feature_gates.POLICIES, lambda _: True)
+                for change in changes
+            ),
             unary(rpc_methods.LIST_POLICIES, self.list_policies),
         ]
 
@@ -59,7 +62,7 @@ class PolicyMethods:
     async def list_policies(
         self, request: admin_pb2.ListPoliciesRequest, context: CallContext
     ) -> admin_pb2.ListPoliciesResponse:
-        await self._view.until_replayed(context)
+        await self._view.wait_until_replayed(context)
         ranked = self._view.image.ranked_policies
         selected = (
             policy
@@ -78,5 +81,5 @@ def _policy_of(request: admin_pb2.SetPolicyRequest) -> PolicySet:
 
 
 def _set_target(request: admin_pb2.SetPolicyRequest) -> Target:
-    policies.validated(_policy_of(request))
+    policies.validate_policy(_policy_of(request))
     return Target(CONTROLLER_GROUP, DECISION_LIMIT_MS)

@@ -35,11 +35,11 @@ from raftmq.node.broker.dispatch.deadlines import CALL_MAX_MS, CallContext
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
 from raftmq.node.broker.dispatch.fan_out import Answers
 from raftmq.node.broker.dispatch.method_table import FanOut, MethodHandler, SubRequest, unary
-from raftmq.node.broker.fetch import MAX_BYTES_DEFAULT, limits, max_wait_ms
+from raftmq.node.broker.fetch import MAX_BYTES_DEFAULT, max_wait_ms, validate_limits
 from raftmq.node.broker.groups import check_poll
 from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.broker.partition_watches import WAIT_MIN_MS
-from raftmq.node.broker.poll_batches import readable
+from raftmq.node.broker.poll_batches import readable_response
 from raftmq.node.broker.poll_watches import PollWatches, ReadPosition
 from raftmq.v1 import broker_pb2, groups_pb2
 
@@ -64,15 +64,15 @@ class PollMethod:
     async def poll(self, request: groups_pb2.PollRequest, context: CallContext) -> groups_pb2.PollResponse:
         check_poll(request)
         fetch = broker_pb2.FetchRequest(max_bytes=request.max_bytes, max_wait=request.max_wait)
-        limits(fetch)
+        validate_limits(fetch)
         wait_ms = max_wait_ms(fetch)
-        positions, are_all = await self._positions(request, context.narrowed(LIMIT_MS))
-        waiting = context.narrowed(context.wait_ms(wait_ms))
+        positions, are_all = await self._positions(request, context.with_time_limit(LIMIT_MS))
+        waiting = context.with_time_limit(context.wait_ms(wait_ms))
         while not are_all and waiting.remaining_ms > LOOK_AGAIN_MS:
             answer = await self._fetch(positions, request, context, LOOK_AGAIN_MS)
             if answer.HasField("next"):
                 return answer
-            positions, are_all = await self._positions(request, context.narrowed(LIMIT_MS))
+            positions, are_all = await self._positions(request, context.with_time_limit(LIMIT_MS))
         return await self._fetch(positions, request, context, waiting.remaining_ms)
 
     # -- where to read -----------------------------------------------------------------------------------------------
@@ -100,13 +100,13 @@ class PollMethod:
         starts = {(offset.topic, offset.partition): offset.offset for offset in group.offsets}
         starts |= {(position.topic, position.partition): position.offset for position in known_positions}
         assigned: Iterable[groups_pb2.TopicPartitions] = (
-            _certain(group, known_positions) if group.in_doubt else group.assigned
+            _settled_partitions(group, known_positions) if group.in_doubt else group.assigned
         )
         positions: list[ReadPosition] = []
         waits = request.max_wait.ToMilliseconds() >= WAIT_MIN_MS
         if waits:
             positions, assigned = self._split_off_known(assigned, starts, context)
-        asked = await self._bounded(assigned, starts, context)
+        asked = await self._clamp_positions(assigned, starts, context)
         positions += asked
         if waits and len(positions) > POLLED_MAX:
             for position in asked:
@@ -129,7 +129,9 @@ class PollMethod:
             numbers = []
             for number in topic.partitions:
                 offset = starts.get((name, number))
-                if offset is not None and (position := self._known(ReadPosition(name, topic.topic_id, number, offset))):
+                if offset is not None and (
+                    position := self._local_position(ReadPosition(name, topic.topic_id, number, offset))
+                ):
                     known_positions.append(position)
                 else:
                     numbers.append(number)
@@ -139,7 +141,7 @@ class PollMethod:
                 self._dispatcher.check(rpc_methods.FETCH, broker_pb2.FetchRequest(topic=name), context.caller)
         return known_positions, others
 
-    def _known(self, position: ReadPosition) -> ReadPosition | None:
+    def _local_position(self, position: ReadPosition) -> ReadPosition | None:
         """Return `position` with its ``has_more``, if a watch or this node's replica can tell."""
         if self._watches.is_at_end(position):
             return position
@@ -152,7 +154,7 @@ class PollMethod:
         """Return the offsets that a member can read from this node's replica, or None if it has none in sync."""
         replicas = self._view.replicas
         group = position.raft_group(self._view)
-        if group is None or not (replicas.leads(group) or self._view.local_partitions.follows(group)):
+        if group is None or not (replicas.leads(group) or self._view.local_partitions.is_in_sync_follower(group)):
             return None
         replica = replicas.group(group)
         return None if replica is None else range(replica.machine.log_start_offset, replica.machine.last_stable_offset)
@@ -180,7 +182,7 @@ class PollMethod:
             return {(position.topic, position.partition) for position in new}  # all rejected for the same reason
         return {(error.topic, error.partition) for error in answer.refused}
 
-    async def _bounded(
+    async def _clamp_positions(
         self, assigned: Iterable[groups_pb2.TopicPartitions], starts: dict[tuple[str, int], int], context: CallContext
     ) -> list[ReadPosition]:
         """Clamp each offset in `starts` to its partition's start and end offsets, omitting partitions whose leaders do
@@ -242,11 +244,11 @@ class PollMethod:
             await asyncio.sleep(wait_ms / 1000)
             return groups_pb2.PollResponse(header=self._view.header())
         if len(positions) > POLLED_MAX and wait_ms >= WAIT_MIN_MS:
-            waiting = context.narrowed(wait_ms)
+            waiting = context.with_time_limit(wait_ms)
             if (news := await self._watches.wait(positions, waiting)) is None:
                 return groups_pb2.PollResponse(header=self._view.header())
             with suppress(RaftmqError):  # it is reported below, unless other partitions can be read
-                answer = await self._take_news(*news, request, context)
+                answer = await self._take_fetched(*news, request, context)
                 if answer.HasField("next"):
                     return answer
             wait_ms = waiting.remaining_ms
@@ -261,7 +263,7 @@ class PollMethod:
                 return await self._fetch_any([position], request, context, 0, any_replica=True)
         return await self._fetch_any([position], request, context, 0)
 
-    async def _take_news(
+    async def _take_fetched(
         self,
         position: ReadPosition,
         fetched: broker_pb2.FetchResponse | None,
@@ -306,7 +308,7 @@ class PollMethod:
             if isinstance(answer, UnknownTopic):
                 continue  # deleted just now
             if isinstance(answer, RaftmqError):
-                errors.append(_located(answer, position))
+                errors.append(_with_error_location(answer, position))
             elif _has_records(answer) or (request.accepts_empty and answer.next_offset > position.offset):
                 return await self._with_records(request, position, answer)
         if errors and len(errors) == len(answers):
@@ -318,11 +320,11 @@ class PollMethod:
     ) -> groups_pb2.PollResponse:
         max_bytes = request.max_bytes or MAX_BYTES_DEFAULT
         try:
-            readout = await readable(
+            readout = await readable_response(
                 fetched, position.offset, max_bytes, self._dispatcher.budget, accepts_batches=request.accepts_batches
             )
         except DataLoss as error:
-            raise _located(error, position) from None
+            raise _with_error_location(error, position) from None
         response = groups_pb2.PollResponse(header=self._view.header(), missed=position.missed)
         response.next.topic = position.topic
         response.next.topic_id = position.topic_id
@@ -335,7 +337,7 @@ class PollMethod:
         return response
 
 
-def _certain(
+def _settled_partitions(
     group: groups_pb2.FetchOffsetsResponse, known_positions: Iterable[groups_pb2.OffsetToCommit]
 ) -> list[groups_pb2.TopicPartitions]:
     """Return a member's assigned partitions, without those whose offsets are being committed by an unfinished
@@ -354,7 +356,7 @@ def _certain(
     return certain
 
 
-def _located(error: RaftmqError, position: ReadPosition) -> RaftmqError:
+def _with_error_location(error: RaftmqError, position: ReadPosition) -> RaftmqError:
     if isinstance(error, OffsetOutOfRange | DataLoss):
         error.metadata |= {"topic": position.topic, "partition": str(position.partition)}
     return error

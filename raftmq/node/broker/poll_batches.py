@@ -12,7 +12,7 @@ from raftmq.node.scheduling.scheduler import must_pause, pause
 from raftmq.v1 import broker_pb2
 
 
-async def readable(
+async def readable_response(
     fetched: broker_pb2.FetchResponse, offset: int, max_bytes: int, budget: MemoryBudget, *, accepts_batches: bool
 ) -> broker_pb2.FetchResponse:
     """Return the response to a Fetch from `offset` with uncompressed batches if those are accepted, and otherwise with

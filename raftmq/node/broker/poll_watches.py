@@ -86,6 +86,6 @@ class PollWatches:
         return None
 
     async def _fetch(self, position: ReadPosition) -> broker_pb2.FetchResponse | None:
-        context = CallContext.starting(WATCH_MS + 2 * LEADER_WAIT_MS, NODE, wait_for_leader=False)
+        context = CallContext.for_new_call(WATCH_MS + 2 * LEADER_WAIT_MS, NODE, wait_for_leader=False)
         response = await self._dispatcher.call(rpc_methods.FETCH, position.fetch_request(1, WATCH_MS), context)
         return None if response.next_offset == position.offset else response

@@ -43,7 +43,7 @@ from raftmq.errors import InvalidArgument, NotReady, PreconditionFailed, RaftmqE
 from raftmq.node.broker.dispatch.checked_append import CheckedAppend
 from raftmq.node.broker.dispatch.deadlines import CallContext
 from raftmq.node.broker.dispatch.fan_out import Answers
-from raftmq.node.broker.dispatch.fan_out import partial as partial_answers
+from raftmq.node.broker.dispatch.fan_out import partial_results as partial_answers
 from raftmq.node.broker.dispatch.method_table import FanOut, Respond, Responders, SubRequest, Target
 from raftmq.node.broker.dispatch.request_validation import OFFSET_MAX, check_transaction, duration_ms, expect_at_most
 from raftmq.node.broker.metadata_view import MetadataView, RoundRobin, positions_by_partition
@@ -65,7 +65,7 @@ _ACKS = {
 }
 
 
-class _Prepared(NamedTuple):
+class _PreparedAppend(NamedTuple):
     """An append that has passed all checks but those of the partition's leader."""
 
     topic: TopicRecord
@@ -165,17 +165,17 @@ class ProduceMethod:
             _check_keys_of(records)
         request = AppendRequest(records, append.acks, limits)
         timeout_ms = min(append.timeout_ms, TIMEOUT_MAX_MS)
-        return self._begin(_Prepared(topic, partition, request, timeout_ms), done)
+        return self._begin(_PreparedAppend(topic, partition, request, timeout_ms), done)
 
-    def _begin(self, prepared: _Prepared, done: Done) -> bool:
+    def _begin(self, prepared: _PreparedAppend, done: Done) -> bool:
         _, partition, append, timeout_ms = prepared
         return self._view.local_partitions.begin_append(partition.group, append, timeout_ms, done)
 
     def _prepare(
         self, request: broker_pb2.ProduceRequest, context: CallContext, topic: TopicRecord, limits: TopicLimits
-    ) -> _Prepared:
+    ) -> _PreparedAppend:
         partition = self._view.partition(topic, request.partition)
-        records: PlainRecords | CheckedBatch | None = _plain(request, limits)
+        records: PlainRecords | CheckedBatch | None = _batchable_records(request, limits)
         if records is None:
             records = _batch_of(request, topic)
             if request.batch.header.codec == types_pb2.CODEC_KAFKA:
@@ -185,7 +185,7 @@ class ProduceMethod:
                 self._check_producer(records.producer_id)
         expected = Offset(request.expected_offset) if request.HasField("expected_offset") else None
         append = AppendRequest(records, acks_of(request), limits, expected)
-        return _Prepared(topic, partition, append, context.within(self._timeout_ms(request)))
+        return _PreparedAppend(topic, partition, append, context.cap_to_remaining(self._timeout_ms(request)))
 
     def _check_producer(self, producer_id: int) -> None:
         """Reject a producer of another cluster, whose earlier batches are not here.
@@ -203,7 +203,7 @@ class ProduceMethod:
             self._checked_producers.clear()
         self._checked_producers.add(producer_id)
 
-    def _answer(self, prepared: _Prepared, ack: Ack | RaftmqError) -> broker_pb2.ProduceResponse:
+    def _answer(self, prepared: _PreparedAppend, ack: Ack | RaftmqError) -> broker_pb2.ProduceResponse:
         if isinstance(ack, RaftmqError):
             raise ack
         topic, partition, _, _ = prepared
@@ -317,7 +317,7 @@ def _check_named(request: broker_pb2.ProduceRequest) -> None:
     check_record_ids(request.record_ids, len(request.records))
 
 
-def _plain(request: broker_pb2.ProduceRequest, limits: TopicLimits) -> PlainRecords | None:
+def _batchable_records(request: broker_pb2.ProduceRequest, limits: TopicLimits) -> PlainRecords | None:
     """Return the records of a produce request if they can be batched with other requests into one log entry, and None
     otherwise.
 

@@ -49,7 +49,7 @@ async def produce_stream(dispatcher: CallDispatcher, stream: Stream) -> None:
     final status.
     """
     pipeline = _Pipeline(dispatcher, stream)
-    reader = asyncio.create_task(stream.unless_ended(pipeline.read()), name="produce-stream-reader")
+    reader = asyncio.create_task(stream.await_unless_ended(pipeline.read()), name="produce-stream-reader")
     try:
         await pipeline.send_results(reader)
         reader.result()
@@ -97,7 +97,7 @@ class _Pipeline:
         return not self._count or (self._count < IN_FLIGHT_MAX and self._bytes + size <= IN_FLIGHT_BYTES_MAX)
 
     def _start(self, request: Request, size: int) -> None:
-        context = CallContext.starting(CALL_MAX_MS, self._stream.caller, wait_for_leader=False)
+        context = CallContext.for_new_call(CALL_MAX_MS, self._stream.caller, wait_for_leader=False)
 
         taken = 0
 
@@ -128,7 +128,7 @@ class _Pipeline:
         if responders is None:
             self._looking[partition] = task
         self._tasks.add(task)
-        task.add_done_callback(partial(self._ended, partition))
+        task.add_done_callback(partial(self._on_task_done, partition))
 
     def _find(self, request: broker_pb2.ProduceRequest, context: CallContext) -> Responders:
         """Return where to route `request`, or None if it must wait for topic metadata. Raises RaftmqError."""
@@ -137,7 +137,7 @@ class _Pipeline:
         except (UnknownTopic, NotReady):
             return None
 
-    def _ended(self, partition: Place, task: asyncio.Task[None]) -> None:
+    def _on_task_done(self, partition: Place, task: asyncio.Task[None]) -> None:
         self._tasks.discard(task)
         for tasks in (self._newest, self._looking):
             if tasks.get(partition) is task:
@@ -194,11 +194,11 @@ class _Pipeline:
                 await self._has_results.wait()
                 continue
             correlation_id, outcome, size, taken = results.popleft()
-            message = self._told(correlation_id, outcome)
+            message = self._build_response(correlation_id, outcome)
             count = 1
             while results and self._joins:
                 correlation_id, outcome, its_size, its_taken = results.popleft()
-                message.more.append(self._told(correlation_id, outcome))
+                message.more.append(self._build_response(correlation_id, outcome))
                 count = count + 1
                 size = size + its_size
                 taken = taken + its_taken
@@ -208,10 +208,10 @@ class _Pipeline:
             await self._stream.send(message)
             self._count -= count
             self._bytes -= size
-            self._stream.allowance.give_back(taken)
+            self._stream.allowance.release(taken)
             self._has_room.wake()
 
-    def _told(self, correlation_id: int, outcome: Outcome) -> broker_pb2.ProduceStreamResponse:
+    def _build_response(self, correlation_id: int, outcome: Outcome) -> broker_pb2.ProduceStreamResponse:
         try:
             return broker_pb2.ProduceStreamResponse(correlation_id=correlation_id, response=outcome())
         except Exception as error:  # noqa: BLE001  a result like any other

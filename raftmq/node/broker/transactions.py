@@ -117,8 +117,8 @@ class TransactionService:
         self, request: transactions_pb2.BeginTransactionRequest, context: CallContext
     ) -> transactions_pb2.BeginTransactionResponse:
         if TRANSACTIONS_TOPIC not in self._view.image.topics:
-            await self._view.controller.ensure_transactions_topic(context.within(CREATE_WITHIN_MS))
-            await self._view.controller.catch_up(context.within(CREATE_WITHIN_MS))
+            await self._view.controller.ensure_transactions_topic(context.cap_to_remaining(CREATE_WITHIN_MS))
+            await self._view.controller.catch_up(context.cap_to_remaining(CREATE_WITHIN_MS))
             if TRANSACTIONS_TOPIC not in self._view.image.topics:
                 raise NotReady(
                     "the transaction coordinators were just created, and are not in this node's metadata yet"
@@ -131,16 +131,16 @@ class TransactionService:
         expected = (request.producer_id, request.producer_epoch) if request.producer_id else None
         open_ms = _open_ms(request, self._timeout_max_ms)
         taken = await self._coordinator.begin(
-            at, request.id, expected, open_ms, partial(self._new_id, context), context.within(LIMIT_MS)
+            at, request.id, expected, open_ms, partial(self._new_id, context), context.cap_to_remaining(LIMIT_MS)
         )
         return transactions_pb2.BeginTransactionResponse(
             header=self._view.header(at), producer_id=taken.producer_id, producer_epoch=taken.epoch
         )
 
     async def _new_id(self, context: CallContext) -> ProducerId:
-        producer_id = await self._view.controller.producer_ids.allocate(1, context.within(LIMIT_MS))
+        producer_id = await self._view.controller.producer_ids.allocate(1, context.cap_to_remaining(LIMIT_MS))
         if self._authorizer is not None:
-            producer_id = await self._authorizer.own(context.caller, producer_id)
+            producer_id = await self._authorizer.tag_producer_id(context.caller, producer_id)
         return ProducerId(producer_id)
 
     async def end(
@@ -149,8 +149,8 @@ class TransactionService:
         transaction = request.transaction
         at = self.coordinator_of(transaction.id)
         ended = await self._coordinator.end(
-            at, transaction.id, (transaction.producer_id, transaction.producer_epoch), context.within(LIMIT_MS),
-            commit=request.commit, keep_epoch=request.keep_epoch,
+            at, transaction.id, (transaction.producer_id, transaction.producer_epoch),
+            context.cap_to_remaining(LIMIT_MS), commit=request.commit, keep_epoch=request.keep_epoch,
         )  # fmt: skip
         return transactions_pb2.EndTransactionResponse(
             header=self._view.header(at), producer_id=ended.producer_id, producer_epoch=ended.epoch
@@ -169,30 +169,32 @@ class TransactionService:
             partitions.append(TopicPartition(topic.topic_id, named.partition))
         if request.groups and GROUPS_TOPIC not in self._view.image.topics:
             # The outcome is resent until these groups' coordinators acknowledge it, so they must exist.
-            await self._view.controller.ensure_groups_topic(context.within(CREATE_WITHIN_MS))
+            await self._view.controller.ensure_groups_topic(context.cap_to_remaining(CREATE_WITHIN_MS))
         enlist = self._coordinator.expect_enlisted if transaction.enlisted else self._coordinator.enlist
         producer = transaction.producer_id, transaction.producer_epoch
-        await enlist(at, transaction.id, producer, partitions, request.groups, context.within(LIMIT_MS))
+        await enlist(at, transaction.id, producer, partitions, request.groups, context.cap_to_remaining(LIMIT_MS))
         return transactions_pb2.EnlistResponse(header=self._view.header(at))
 
     async def abort(
         self, request: transactions_pb2.AbortTransactionRequest, context: CallContext
     ) -> transactions_pb2.AbortTransactionResponse:
         at = self.coordinator_of(request.id)
-        was_open = await self._coordinator.abort(at, request.id, context.within(LIMIT_MS))
+        was_open = await self._coordinator.abort(at, request.id, context.cap_to_remaining(LIMIT_MS))
         return transactions_pb2.AbortTransactionResponse(header=self._view.header(at), was_open=was_open)
 
     async def describe(
         self, request: transactions_pb2.DescribeTransactionRequest, context: CallContext
     ) -> transactions_pb2.DescribeTransactionResponse:
         at = self.coordinator_of(request.id)
-        transaction = (await self._coordinator.confirmed(at, context.within(LIMIT_MS))).transactions.get(request.id)
+        transaction = (
+            await self._coordinator.linearizable_state(at, context.cap_to_remaining(LIMIT_MS))
+        ).transactions.get(request.id)
         if transaction is None:
             raise UnknownTransaction(f"there is no transactional id {request.id}", field="id")
         names = self._view.image.topic_names
         response = transactions_pb2.DescribeTransactionResponse(
             header=self._view.header(at),
-            transaction=_listing(request.id, transaction, self._coordinator.log_tick(at)),
+            transaction=_to_listing(request.id, transaction, self._coordinator.log_tick(at)),
             groups=sorted(transaction.groups),
         )
         response.timeout.CopyFrom(milliseconds(transaction.timeout_ms))
@@ -233,11 +235,11 @@ class TransactionService:
         if topic is None or not request.HasField("coordinator"):
             return response
         at = topic.partitions[request.coordinator].group
-        machine = await self._coordinator.confirmed(at, context.within(LIMIT_MS))
+        machine = await self._coordinator.linearizable_state(at, context.cap_to_remaining(LIMIT_MS))
         log_tick = self._coordinator.log_tick(at)
         for name, transaction in machine.transactions.items():
             if not request.states or transaction.state.value in request.states:
-                response.transactions.append(_listing(name, transaction, log_tick))
+                response.transactions.append(_to_listing(name, transaction, log_tick))
         return response
 
     def _merge_listings(
@@ -256,7 +258,7 @@ def _open_ms(request: transactions_pb2.BeginTransactionRequest, max_ms: int) -> 
     return duration_ms(request, "timeout", OPEN_DEFAULT_MS, low=OPEN_MIN_MS, high=max_ms)
 
 
-def _listing(name: str, transaction: Transaction, log_tick: int) -> transactions_pb2.TransactionListing:
+def _to_listing(name: str, transaction: Transaction, log_tick: int) -> transactions_pb2.TransactionListing:
     listing = transactions_pb2.TransactionListing(
         id=name,
         producer_id=transaction.producer_id,
@@ -331,7 +333,7 @@ class TransactionClient:
                 return await self._local_partitions.append(group, append, timeout_ms)
             except (NotEnlisted, NotReady):  # or the previous transaction's marker has not arrived
                 pass
-        async with self._turn(producer) as proposed:
+        async with self._hold_producer_lock(producer) as proposed:
 
             async def in_turn(propose: Callable[[], None]) -> None:
                 propose()
@@ -343,7 +345,7 @@ class TransactionClient:
                 pass
             until = asyncio.get_running_loop().time() + timeout_ms / 1000
             while asyncio.get_running_loop().time() < until:
-                with self._local_partitions.enlisting(group, ProducerId(transaction.producer_id)) as enlistment:
+                with self._local_partitions.track_enlistment(group, ProducerId(transaction.producer_id)) as enlistment:
                     await self.enlist(transaction, [key], [], timeout_ms)
                     try:
                         return await self._local_partitions.append(
@@ -354,7 +356,7 @@ class TransactionClient:
             raise NotReady("the transaction ended while the request was in flight", field="transaction")
 
     @asynccontextmanager
-    async def _turn(self, producer: tuple[GroupId, int, int]) -> AsyncIterator[Callable[[], None]]:
+    async def _hold_producer_lock(self, producer: tuple[GroupId, int, int]) -> AsyncIterator[Callable[[], None]]:
         """Hold a producer's FIFO lock, so that its transactional appends keep their order.
 
         The lock is released when the block ends, or earlier when the yielded function is called.
@@ -363,7 +365,7 @@ class TransactionClient:
         turns.waiting += 1
         is_mine = False
 
-        def proposed() -> None:
+        def release_turn() -> None:
             nonlocal is_mine
             if is_mine:
                 is_mine = False
@@ -382,6 +384,6 @@ class TransactionClient:
             raise
         is_mine = True
         try:
-            yield proposed
+            yield release_turn
         finally:
-            proposed()
+            release_turn()

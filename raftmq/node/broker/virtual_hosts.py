@@ -14,7 +14,7 @@ from raftmq.core.metadata.virtual_host_deletion import delete_virtual_host
 from raftmq.core.records.state_machine import TopicKind
 from raftmq.node.broker.dispatch.deadlines import CallContext
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
-from raftmq.node.broker.dispatch.method_table import MethodHandler, by_controller, unary
+from raftmq.node.broker.dispatch.method_table import MethodHandler, controller_handler, unary
 from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.v1 import admin_pb2
 
@@ -25,13 +25,13 @@ class VirtualHostMethods:
         self._dispatcher = dispatcher
 
     def entries(self) -> list[MethodHandler]:
-        create = by_controller(rpc_methods.CREATE_VIRTUAL_HOST, self.create, name="virtual host")
-        alter = by_controller(rpc_methods.ALTER_VIRTUAL_HOST, self.alter, name="virtual host")
-        delete = by_controller(rpc_methods.DELETE_VIRTUAL_HOST, self.delete, name="virtual host")
+        create = controller_handler(rpc_methods.CREATE_VIRTUAL_HOST, self.create, name="virtual host")
+        alter = controller_handler(rpc_methods.ALTER_VIRTUAL_HOST, self.alter, name="virtual host")
+        delete = controller_handler(rpc_methods.DELETE_VIRTUAL_HOST, self.delete, name="virtual host")
         return [
-            self._view.understood(create, VIRTUAL_HOSTS, lambda _: True),
-            self._view.understood(alter, DEFAULT_QUEUE_TYPES, lambda _: True),
-            self._view.understood(delete, VIRTUAL_HOSTS, lambda _: True),
+            self._view.require_controller_version(create, VIRTUAL_HOSTS, lambda _: True),
+            self._view.require_controller_version(alter, DEFAULT_QUEUE_TYPES, lambda _: True),
+            self._view.require_controller_version(delete, VIRTUAL_HOSTS, lambda _: True),
             unary(rpc_methods.LIST_VIRTUAL_HOSTS, self.list),
         ]
 
@@ -58,9 +58,9 @@ class VirtualHostMethods:
     async def list(
         self, _request: admin_pb2.ListVirtualHostsRequest, context: CallContext
     ) -> admin_pb2.ListVirtualHostsResponse:
-        await self._view.until_replayed(context)
+        await self._view.wait_until_replayed(context)
         image = self._view.image
-        sees = self._dispatcher.sees(context.caller)
+        sees = self._dispatcher.visibility_filter(context.caller)
         topics = Counter(
             prefix_of(name)
             for name, topic in image.topics.items()
@@ -75,7 +75,7 @@ class VirtualHostMethods:
                 exchanges=exchanges[vhost.prefix],
                 default_queue_type=virtual_hosts.default_queue_type(image, vhost),
             )
-            for vhost in virtual_hosts.listed(image)
+            for vhost in virtual_hosts.list_virtual_hosts(image)
             if sees(Resource.CLUSTER, "") or self._may_use(context.caller, vhost)
         ]
         return admin_pb2.ListVirtualHostsResponse(header=self._view.controller_header(), virtual_hosts=listed)

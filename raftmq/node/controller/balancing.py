@@ -15,7 +15,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from raftmq.common.ids import GroupId, Tick
-from raftmq.core.metadata.balance import BalancePlan, Measurements, PlannedMove, movable, plan_balance
+from raftmq.core.metadata.balance import BalancePlan, Measurements, PlannedMove, movable_replicas, plan_balance
 from raftmq.core.metadata.cluster_operations import MoveSlots
 from raftmq.core.metadata.events import AssignmentChanged, Event, MoveBegun
 from raftmq.core.metadata.host_grouping import on_same_host
@@ -52,7 +52,7 @@ class Balancer:
         # With thousands of partitions this would block the event loop long enough to delay heartbeats.
         return await asyncio.to_thread(plan_balance, image, measured, in_sync), measured
 
-    def follow(self, operation: int, plan: BalancePlan, measured: Measurements) -> None:
+    def set_plan(self, operation: int, plan: BalancePlan, measured: Measurements) -> None:
         """Set or replace the plan of replica moves that a running cluster rebalance carries out."""
         course = self._courses.get(operation)
         resumes = self._clock.tick() if course is None else course.resumes
@@ -67,10 +67,10 @@ class Balancer:
         else:
             self._courses.pop(operation, None)
 
-    def left(self, image: MetadataImage, operation: OperationRecord) -> int:
+    def moves_left(self, image: MetadataImage, operation: OperationRecord) -> int:
         """Return how many replica moves a cluster rebalance has left, as far as this node knows."""
         course = self._courses.get(operation.id)
-        return operation.moves if course is None else min(operation.moves, len(_due(image, course.plan)))
+        return operation.moves if course is None else min(operation.moves, len(_pending_moves(image, course.plan)))
 
     def next_moves(self, image: MetadataImage, operation: OperationRecord) -> list[Event]:
         """Return the events that start as many moves as the concurrency limit and the snapshot rate limit allow."""
@@ -80,14 +80,14 @@ class Balancer:
         begun: dict[GroupId, Event] = {}
         slots = MoveSlots(image, operation, course.size)
         size = 0
-        for move in _due(image, course.plan):
+        for move in _pending_moves(image, course.plan):
             if size > self._bytes_per_s:
                 break
             if not slots.has_room_for(move.group):
                 continue
             topic_and_partition = image.partition(move.group)
             assert topic_and_partition is not None, "the move is due"
-            if move.group not in begun and move.source in movable(
+            if move.group not in begun and move.source in movable_replicas(
                 topic_and_partition[1], self._replicas.in_sync(move.group)
             ):
                 begun[move.group] = MoveBegun(operation.id, move.group, move.source, move.target)
@@ -95,27 +95,27 @@ class Balancer:
                 size += course.size.get(move.group, 0)
         return list(begun.values())
 
-    def began(self, operation: OperationRecord, events: Sequence[Event]) -> None:
+    def note_moves_started(self, operation: OperationRecord, events: Sequence[Event]) -> None:
         """Record that replica moves have started, and delay the next ones long enough to stay within the rate limit."""
         course = self._courses.get(operation.id)
         if course is not None:
             size = sum(course.size.get(event.group, 0) for event in events if isinstance(event, MoveBegun))
             course.resumes = Tick(max(self._clock.tick(), course.resumes) + 1000 * size // self._bytes_per_s)
 
-    async def look_again(self, image: MetadataImage, operation: OperationRecord) -> str:
+    async def replan(self, image: MetadataImage, operation: OperationRecord) -> str:
         """Recompute which replicas a cluster rebalance must move, when no move is in progress and none could start.
 
         Return what the balance is waiting for, or "" if the cluster is balanced.
         """
         course = self._courses.get(operation.id)
         wait_ms = 0 if course is None else course.resumes - self._clock.tick()
-        if course is not None and wait_ms > 0 and _due(image, course.plan):
+        if course is not None and wait_ms > 0 and _pending_moves(image, course.plan):
             return f"the next move waits {-(-wait_ms // 1000)} s because of limits.snapshot_bytes_per_s"
         plan, measured = await self.plan(image)
-        self.follow(operation.id, plan, measured)
+        self.set_plan(operation.id, plan, measured)
         return "planning the next moves" if plan.moves else ""
 
-    def preferences(self, image: MetadataImage, operation: OperationRecord) -> list[Event]:
+    def preferred_leader_events(self, image: MetadataImage, operation: OperationRecord) -> list[Event]:
         """Return the metadata events that change the preferred leaders of partitions according to the rebalancing plan.
 
         Only partitions whose replicas are all in sync are changed, because these replicas are known to exist. A replica
@@ -136,7 +136,7 @@ class Balancer:
         return changes
 
 
-def _due(image: MetadataImage, plan: BalancePlan) -> list[PlannedMove]:
+def _pending_moves(image: MetadataImage, plan: BalancePlan) -> list[PlannedMove]:
     """Return the planned moves that are in progress or can still be made."""
     due: list[PlannedMove] = []
     for move in plan.moves:

@@ -60,7 +60,7 @@ class Formation:
     """When that backup began, or 0 if that is not known."""
 
     def encode(self) -> bytes:
-        return self.answer(ReplicaId(NodeId(0), StoreId(0))).SerializeToString(deterministic=True)
+        return self.identify_response(ReplicaId(NodeId(0), StoreId(0))).SerializeToString(deterministic=True)
 
     @classmethod
     def decode(cls, row: bytes) -> Formation:
@@ -72,15 +72,15 @@ class Formation:
         """
         return cluster_id_of(cluster_name, self.seed_digest, self.voters) == self.cluster_id
 
-    def question(self, cluster_name: str, me: ReplicaId, host: str, port: int) -> peer_pb2.IdentifyRequest:
+    def identify_request(self, cluster_name: str, me: ReplicaId, host: str, port: int) -> peer_pb2.IdentifyRequest:
         """Build the ``Identify`` handshake request that a member of this cluster sends to a peer. The sender is
         reachable at `host` and `port`.
         """
-        request = question(cluster_name, me, self.seed_digest)
+        request = identify_request(cluster_name, me, self.seed_digest)
         request.at.CopyFrom(peer_pb2.NodeAddress(node=me.node, peer_host=host, peer_port=port))
         return request
 
-    def answer(self, me: ReplicaId, **more: Any) -> peer_pb2.IdentifyResponse:
+    def identify_response(self, me: ReplicaId, **more: Any) -> peer_pb2.IdentifyResponse:
         """Build this node's response to a peer's ``Identify`` handshake, which names the cluster. `more` has additional
         response fields.
         """
@@ -100,7 +100,7 @@ class Formation:
         return cls(answer.cluster_id, answer.seed_digest, voters, answer.restored_ms, answer.backup_ms)
 
 
-def question(cluster_name: str, me: ReplicaId, seed_digest: bytes = b"") -> peer_pb2.IdentifyRequest:
+def identify_request(cluster_name: str, me: ReplicaId, seed_digest: bytes = b"") -> peer_pb2.IdentifyRequest:
     """Build the ``Identify`` handshake request with which the node `me` asks other nodes which cluster they belong
     to.
     """
@@ -108,7 +108,7 @@ def question(cluster_name: str, me: ReplicaId, seed_digest: bytes = b"") -> peer
     return peer_pb2.IdentifyRequest(cluster_name=cluster_name, seed_digest=seed_digest, **asking)
 
 
-def empty_answer(me: ReplicaId, seed_digest: bytes) -> peer_pb2.IdentifyResponse:
+def empty_identify_response(me: ReplicaId, seed_digest: bytes) -> peer_pb2.IdentifyResponse:
     """Return the ``Identify`` response of a node that belongs to no cluster yet."""
     return peer_pb2.IdentifyResponse(me=to_fields(me), seed_digest=seed_digest)
 
@@ -155,7 +155,7 @@ def decide(
                 "first start"
             )
         if answer.me.node != node:
-            return _misdirected(node, answer)
+            return _wrong_node_message(node, answer)
         if answer.seed_digest != seed_digest:
             return f"node {node} was started with another cluster.yml (cluster name, nodes or peer addresses)"
         pairs.append(from_message(ReplicaId, answer.me))
@@ -176,7 +176,7 @@ def _adopt(
 ) -> Formation | str:
     for node, answer, formation in formations:
         if answer.me.node != node:
-            return _misdirected(node, answer)
+            return _wrong_node_message(node, answer)
         if not formation.is_named(name):
             return f"node {node} belongs to a cluster that is not named {name!r}: check the addresses"
     for _, _, formation in formations:
@@ -222,7 +222,7 @@ def _rejoin_advice(me: NodeId, answers: Sequence[peer_pb2.IdentifyResponse]) -> 
     )
 
 
-def _misdirected(node: NodeId, answer: peer_pb2.IdentifyResponse) -> str:
+def _wrong_node_message(node: NodeId, answer: peer_pb2.IdentifyResponse) -> str:
     return f"node {answer.me.node} is listening on the peer address of node {node}: check the ports"
 
 
@@ -271,7 +271,7 @@ async def join(
             before = decided
             if not is_sure:
                 continue
-            if _written(store, decided):
+            if _write_identity(store, decided):
                 _log.info("in a cluster", cluster=decided.cluster_id, voters=[str(voter) for voter in decided.voters])
                 return decided
         else:
@@ -282,7 +282,7 @@ async def join(
         await asyncio.sleep(PAUSE_S)
 
 
-def _written(store: Store, formation: Formation) -> bool:
+def _write_identity(store: Store, formation: Formation) -> bool:
     """Write the cluster's identity to disk. Return False, with nothing written, if the disk is stalled.
 
     This blocks the event loop, but only once in a disk's life, and before the loop has other work.
@@ -298,7 +298,7 @@ def _written(store: Store, formation: Formation) -> bool:
 async def _ask_all(
     config: NodeConfig, me: ReplicaId, identify: Identify
 ) -> dict[NodeId, peer_pb2.IdentifyResponse | None]:
-    request = question(config.cluster.cluster, me, config.cluster.seed_digest)
+    request = identify_request(config.cluster.cluster, me, config.cluster.seed_digest)
     dialled = {node: config.dial(node) for node in config.peers}
     return await ask_all({node: (at.host, at.port) for node, at in dialled.items()}, identify, request)
 

@@ -29,26 +29,26 @@ class Upgrade:
         self._controller = controller
         self._heartbeats = heartbeats
         self._now = Tick(0)
-        self._next = 0
+        self._supported_version = 0
         """The version that all nodes support, if it is newer than the cluster version. They have done so since
         `_since`."""
         self._since = Tick(0)
 
-    def follow(self, now: Tick) -> None:
+    def track_versions(self, now: Tick) -> None:
         """Track how long all nodes have supported a newer cluster version, which is raised only after a waiting period
         that allows a downgrade. Call this regularly on every node, not only on the leader.
         """
         self._now = now
-        if self._controller.image.cluster_version >= feature_gates.CLUSTER_VERSION and not self._next:
+        if self._controller.image.cluster_version >= feature_gates.CLUSTER_VERSION and not self._supported_version:
             return
-        rising = feature_gates.common(self._controller.image, self._controller.members())
-        if rising != self._next:
-            self._next = rising
+        rising = feature_gates.common_version(self._controller.image, self._controller.members())
+        if rising != self._supported_version:
+            self._supported_version = rising
             self._since = now
-            if (hold := self.hold()) is not None:
+            if (hold := self.hold_reason()) is not None:
                 _log.info("the cluster version is held back", version=hold.version, rises_in_ms=hold.rises_in_ms)
 
-    def hold(self) -> Hold | None:
+    def hold_reason(self) -> Hold | None:
         """Return why the cluster version is being held back although all nodes support a newer one, or None if this
         node knows no reason.
         """
@@ -56,17 +56,17 @@ class Upgrade:
         beats = self._heartbeats
         windows = {node: beats.peer(node).downgrade_window_ms for node in image.nodes}
         windows[self._controller.node_id] = beats.downgrade_window_ms
-        return feature_gates.hold(image, self._controller.members(), windows, self._now - self._since)
+        return feature_gates.upgrade_hold(image, self._controller.members(), windows, self._now - self._since)
 
-    async def rise(self, timeout_ms: int) -> None:
+    async def raise_when_due(self, timeout_ms: int) -> None:
         """Raise the cluster version once the downgrade window has passed.
 
         This works only on the controller leader, and raises the errors of ``decide``.
         """
         image = self._controller.image
         is_newest = image.cluster_version >= feature_gates.CLUSTER_VERSION
-        version = 0 if is_newest else feature_gates.common(image, self._controller.members())
-        if version and self.hold() is None:
+        version = 0 if is_newest else feature_gates.common_version(image, self._controller.members())
+        if version and self.hold_reason() is None:
             await self.finish(version, timeout_ms)
 
     async def finish(self, version: int, timeout_ms: int, *, validate_only: bool = False) -> None:
@@ -77,10 +77,10 @@ class Upgrade:
         Raises the errors of ``Controller.decide``, including ClusterTooOld if a node does not support `version`.
         """
 
-        def raised(image: MetadataImage) -> list[Event]:
-            return feature_gates.raised_to(version, image, self._controller.members())
+        def version_events(image: MetadataImage) -> list[Event]:
+            return feature_gates.raise_version(version, image, self._controller.members())
 
         if validate_only:
-            self._controller.preview(raised)
-        elif await self._controller.decide(raised, timeout_ms):
+            self._controller.preview(version_events)
+        elif await self._controller.decide(version_events, timeout_ms):
             _log.info("the cluster version has risen: nodes that understand less are refused", version=version)

@@ -78,7 +78,7 @@ class ControlLoop:
         self._resting: dict[GroupId, int] = {}
         self._is_returning = False
         self._balanced: tuple[object, int] = None, 0
-        """The topics and the value of ``leader_news`` when every partition last had its preferred leader."""
+        """The topics and the value of ``leader_change_count`` when every partition last had its preferred leader."""
         self._yielded: dict[GroupId, int] = {}
         self._returned: dict[tuple[GroupId, BootCount], int] = {}
         self._complained: str | None = None
@@ -87,7 +87,7 @@ class ControlLoop:
         self.rejection = ""
         """Why the controller rejects this node's registration. The node stays outside until an operator acts."""
         self.metadata_group = MetadataGroup(
-            replicas, clock, lambda replica: self._silence(replica) >= session_timeout_ms
+            replicas, clock, lambda replica: self._silence_ms(replica) >= session_timeout_ms
         )
 
     async def run(self) -> None:
@@ -99,24 +99,24 @@ class ControlLoop:
                 self._leave_bad_disks()
                 if self._is_saturated():
                     self._return_leaderships()
-                self._controller.upgrade.follow(self._clock.tick())
+                self._controller.upgrade.track_versions(self._clock.tick())
                 await self._register()
-                if self._leads():
-                    self.metadata_group.follow(self._controller.image)
+                if self._is_controller_leader():
+                    self.metadata_group.reconcile_membership(self._controller.image)
                     self._controller.truncation.propose_if_due(self._clock.tick())
-                    await self._controller.upgrade.rise(CALL_TIMEOUT_MS)
+                    await self._controller.upgrade.raise_when_due(CALL_TIMEOUT_MS)
                     await self._controller.require_seals(self._clock.wall_ms(), CALL_TIMEOUT_MS)
                     await self._watch_sessions()
                     if rounds % (RETURN_EVERY if self._is_returning else BALANCE_EVERY) == 0:
                         await self._balance()
                 if self._registered_in is not None:
-                    await self._controller.producer_ids.stock(CALL_TIMEOUT_MS)
+                    await self._controller.producer_ids.prefetch_block(CALL_TIMEOUT_MS)
                 self._complained = None
             except RaftmqError as error:
-                self._complain(error)
+                self._log_once(error)
 
     @property
-    def trouble(self) -> str:
+    def blocking_problem(self) -> str:
         """The problem that keeps this node out of the cluster until an operator acts, or "" if there is none."""
         return f"this node is rejected: {self.rejection}" if self.rejection else ""
 
@@ -134,7 +134,7 @@ class ControlLoop:
             f"rebuild it: raftmq cluster repair-node {self._me.id.node}"
         )
 
-    def _complain(self, error: RaftmqError) -> None:
+    def _log_once(self, error: RaftmqError) -> None:
         """Log an error only once per reason, because the next maintenance round will probably fail in the same way."""
         if error.reason != self._complained:
             self._complained = error.reason
@@ -167,7 +167,11 @@ class ControlLoop:
         now = self._clock.tick()
         replicas = self._replicas
         is_short = replicas.heartbeats.disk is not DiskLevel.AMPLE
-        bad = replicas.led if is_short else [group.id for group in replicas.unwritten() if self._lags(group, now)]
+        bad = (
+            replicas.led_replicas
+            if is_short
+            else [group.id for group in replicas.unwritten_replicas() if self._is_lagging(group, now)]
+        )
         if not bad:
             return
         self._yielded = {group: until for group, until in self._yielded.items() if until > now}
@@ -196,7 +200,7 @@ class ControlLoop:
         boots = {node_id: node.boot_count for node_id, node in image.nodes.items()}
         preferred = {
             group: topic_and_partition[1].replicas[0].node
-            for group in replicas.led
+            for group in replicas.led_replicas
             if (topic_and_partition := image.partition(group))
         }
         due = [group for group, to in preferred.items() if to != me and (group, boots.get(to)) not in self._returned]
@@ -209,23 +213,23 @@ class ControlLoop:
                 self._returned[transfer.group, boots[transfer.target]] = now + REST_AFTER_TRANSFER_MS
                 _log.info("moving leadership off a saturated node", group=transfer.group, to=transfer.target)
 
-    def _lags(self, replica: Replica, now: Tick) -> bool:
+    def _is_lagging(self, replica: Replica, now: Tick) -> bool:
         if not replica.is_leader:
             return False  # a newer leader was just heard, and this leadership is about to end
         leadership = self._replicas.leadership(replica.id)
         return leadership is not None and leadership.in_sync.leader_lags(now)
 
-    def _leads(self) -> bool:
+    def _is_controller_leader(self) -> bool:
         group = self._replicas.group(CONTROLLER_GROUP)
         if group is None or not group.can_serve():
             self._term = None
             return False
         if group.node.term != self._term:
             self._term = group.node.term
-            self._sessions = Sessions(self._clock.tick(), self._session_timeout_ms, self._silence)
+            self._sessions = Sessions(self._clock.tick(), self._session_timeout_ms, self._silence_ms)
         return True
 
-    def _silence(self, member: ReplicaId) -> int:
+    def _silence_ms(self, member: ReplicaId) -> int:
         """Return the milliseconds since a cluster member was last heard from.
 
         A node that runs with another disk counts as silent, because it does not have the replicas that were placed on
@@ -233,7 +237,7 @@ class ControlLoop:
         """
         replicas = self._replicas
         strange = member.node != replicas.me.node and replicas.heartbeats.peer(member.node).store != member.store
-        return self._session_timeout_ms if strange else replicas.silence(member.node)
+        return self._session_timeout_ms if strange else replicas.silence_ms(member.node)
 
     async def _watch_sessions(self) -> None:
         assert self._sessions is not None
@@ -251,7 +255,7 @@ class ControlLoop:
         now = self._clock.tick()
         self._resting = {group: until for group, until in self._resting.items() if until > now}
         image = self._controller.image
-        news = self._replicas.leader_news
+        news = self._replicas.leader_change_count
         if self._balanced[0] is image.topics and self._balanced[1] == news:
             return
         leaders = self._controller.leaders()
@@ -262,7 +266,7 @@ class ControlLoop:
             image,
             leaders,
             {group: self._replicas.in_sync(group) for group in leaders},
-            {node: self._sessions.age(node, now) for node in image.nodes},
+            {node: self._sessions.age_ms(node, now) for node in image.nodes},
             limit=RETURNED_AT_ONCE,
             resting=self._resting,
         )
@@ -328,7 +332,7 @@ class MetadataGroup:
         group = self._replicas.group(CONTROLLER_GROUP)
         return Membership(frozenset()) if group is None else group.node.membership
 
-    def follow(self, image: MetadataImage) -> None:
+    def reconcile_membership(self, image: MetadataImage) -> None:
         """Make the next change that brings the metadata Raft group's membership in line with `image`, if one is
         possible now.
         """
@@ -400,7 +404,7 @@ class Sessions:
                     fence.append(node_id)
         return fence, unfence
 
-    def age(self, node_id: NodeId, now: Tick) -> int:
+    def age_ms(self, node_id: NodeId, now: Tick) -> int:
         """Return for how many milliseconds the node's current process has been continuously reachable, or 0 if it is
         not.
         """

@@ -47,7 +47,7 @@ from raftmq.node.controller.cluster_version import Upgrade
 from raftmq.node.controller.metadata_log_truncation import MetadataTruncation
 from raftmq.node.controller.partition_admission import Capacity
 from raftmq.node.controller.producer_ids import ALLOCATE_PRODUCER_IDS, ProducerIds
-from raftmq.node.controller.proposal_batching import Decide, Decisions, too_late
+from raftmq.node.controller.proposal_batching import Decide, Decisions, no_quorum_error
 from raftmq.node.controller.queue_groups import ENSURE_QUEUE_GROUP, QueueGroups
 from raftmq.node.controller.reconciler import ReplayProgress
 from raftmq.node.controller.share_groups import SET_SHARE_GROUP, handle_set_share_group
@@ -57,7 +57,7 @@ from raftmq.node.object_store.opening import probe
 from raftmq.node.partition.log_maintenance import LogMaintenance
 from raftmq.node.peer_rpc_registry import PeerMethod, PeerMethods, RequestT, ResponseT
 from raftmq.node.replica.local_replicas import LocalReplicas
-from raftmq.node.replica.membership import no_leader
+from raftmq.node.replica.membership import no_leader_error
 from raftmq.node.replica.replica import Replica
 
 _log = structlog.get_logger(__name__)
@@ -132,9 +132,9 @@ class Controller:
         self.upgrade = Upgrade(self, replicas.heartbeats)
         self.truncation = MetadataTruncation(replicas, maintenance)
         self.internal_partitions = INTERNAL_PARTITIONS
-        self._decisions = Decisions(replicas, self._replayed)
+        self._decisions = Decisions(replicas, self._dry_run_events)
         self._changed = asyncio.Event()
-        self.peer_methods = PeerMethods.joined(
+        self.peer_methods = PeerMethods.merge(
             REGISTER_NODE.handled_by(self._handle_register_node),
             REGISTER_PROCESS.handled_by(self._handle_register_node),
             ALLOCATE_PRODUCER_IDS.handled_by(self.producer_ids.handle),
@@ -221,7 +221,7 @@ class Controller:
         return now - contact < self._config.timeouts.session_timeout_ms
 
     def node_silence_ms(self, node: NodeId) -> int:
-        return self._replicas.silence(node)
+        return self._replicas.silence_ms(node)
 
     def wake_waiting(self) -> None:
         """Wake all tasks that are waiting for the metadata or a partition leader to change."""
@@ -243,7 +243,7 @@ class Controller:
         """
         return await self._decisions.make(decide, timeout_ms)
 
-    def _leading(self) -> Replica:
+    def _require_leader(self) -> Replica:
         group = self._replicas.group(CONTROLLER_GROUP)
         if group is None or not group.is_leader:
             raise NotLeader("this node is not the controller leader")
@@ -271,7 +271,7 @@ class Controller:
 
         With ``validate_only``, nothing is created, and the returned record is what would be created.
         """
-        self._leading()
+        self._require_leader()
         if spec.settings.tiered and spec.name not in self.image.topics:
             await self._expect_object_store()
         self._expect_nodes(spec.replication_factor or self._policy.replication_factor)
@@ -298,7 +298,7 @@ class Controller:
         An invalid `request` raises a validation error. If the change cannot be committed, the errors of ``decide`` are
         raised, such as NotLeader or DeadlineExceeded.
         """
-        self._leading()
+        self._require_leader()
         existing_topic = self.image.topics.get(request.name)
         if request.changes.get("tiered") and existing_topic is not None and not existing_topic.settings.tiered:
             await self._expect_object_store()
@@ -342,7 +342,7 @@ class Controller:
 
         if validate_only:
             return self.preview(decide_within_capacity).topics[name]
-        await self._capacity.turn(more, deadline)
+        await self._capacity.wait_for_turn(more, deadline)
         decided = await self.decide(decide_within_capacity, max(1, int((deadline - loop.time()) * 1000)))
         topic = self.image.topics.get(name)
         if topic is None:
@@ -352,7 +352,7 @@ class Controller:
             )
         for event in decided:
             if isinstance(event, events.TopicCreated | events.PartitionsAdded):
-                await self._led(name, event.partitions, deadline)
+                await self._wait_for_leaders(name, event.partitions, deadline)
         return topic
 
     def _unreachable(self, image: MetadataImage) -> list[NodeId]:
@@ -364,14 +364,14 @@ class Controller:
         return [
             number
             for number, node in image.nodes.items()
-            if replicas.silence(number) > timeout_ms or replicas.heartbeats.is_dead(node.id)
+            if replicas.silence_ms(number) > timeout_ms or replicas.heartbeats.is_dead(node.id)
         ]
 
     async def wait_for_leaders(self) -> None:
         """Wait until every partition has a leader, or for as long as an election should take."""
         with suppress(TimeoutError):
             async with asyncio.timeout(ELECTION_ROUNDS * self._config.timeouts.election_timeout_ms / 1000):
-                await self._capacity.led(list(self.image.groups))
+                await self._capacity.wait_for_leaders(list(self.image.groups))
 
     def _expect_nodes(self, wanted: int) -> None:
         """Raise NotReady if there are too few nodes for a topic's replicas only because some have not
@@ -395,18 +395,18 @@ class Controller:
         """Return the metadata as it would be after a change, without committing it. The function `decide` computes the
         change, and its errors propagate.
         """
-        return self._replayed(self.image, decide(self.image))[1]
+        return self._dry_run_events(self.image, decide(self.image))[1]
 
-    def _replayed(self, image: MetadataImage, decided: Sequence[Event]) -> tuple[list[Event], MetadataImage]:
+    def _dry_run_events(self, image: MetadataImage, decided: Sequence[Event]) -> tuple[list[Event], MetadataImage]:
         """Apply the metadata events in `decided` to `image` without committing them, and return the full list of events
         and the resulting metadata.
 
         The list begins with any events that `decided` requires, and ends with the changes that policies make in
         response.
         """
-        permitted = feature_gates.allowed(image, self.members(), decided)
+        permitted = feature_gates.gate_events(image, self.members(), decided)
         after = reduce(MetadataImage.replay, permitted, image)
-        effects = policy_reconciliation.following(image, after, decided)
+        effects = policy_reconciliation.policy_events_for_change(image, after, decided)
         return [*permitted, *effects], reduce(MetadataImage.replay, effects, after)
 
     def members(self) -> list[ReplicaId]:
@@ -414,9 +414,9 @@ class Controller:
         group = self._replicas.group(CONTROLLER_GROUP)
         return [] if group is None else sorted(group.node.membership.all)
 
-    def version_standing(self) -> feature_gates.VersionStatus:
+    def version_status(self) -> feature_gates.VersionStatus:
         """Return the cluster version, and what keeps it from being raised, as far as this node knows."""
-        return feature_gates.standing(self.image, self.members())
+        return feature_gates.version_status(self.image, self.members())
 
     def _is_led(self, group: GroupId) -> bool:
         """Return whether a partition no longer needs waiting for: it has a leader that has announced its in-sync
@@ -424,13 +424,13 @@ class Controller:
         """
         return bool(self._replicas.in_sync(group)) or group not in self.image.groups
 
-    async def _led(self, topic: str, new: Iterable[events.PartitionAssigned], deadline: float) -> None:
+    async def _wait_for_leaders(self, topic: str, new: Iterable[events.PartitionAssigned], deadline: float) -> None:
         """Wait until each of the partitions `new`, which were just created, has a leader."""
         groups = {partition.partition: partition.group for partition in new}
-        self._capacity.created(list(groups.values()))
+        self._capacity.note_created(list(groups.values()))
         try:
             async with asyncio.timeout_at(deadline):
-                await self._capacity.led(list(groups.values()))
+                await self._capacity.wait_for_leaders(list(groups.values()))
         except TimeoutError:
             missing = [number for number, group in groups.items() if not self._is_led(group)]
             which = ", ".join(map(str, missing[:10])) + (f" and {len(missing) - 10} more" if missing[10:] else "")
@@ -449,7 +449,7 @@ class Controller:
         return Empty()
 
     async def _handle_image_version(self, _request: Empty, _timeout_ms: int) -> _Version:
-        self._leading()
+        self._require_leader()
         return _Version(self.image.version)
 
     async def _handle_ensure_secret(self, _request: Empty, timeout_ms: int) -> Empty:
@@ -458,7 +458,7 @@ class Controller:
         return Empty()
 
     async def _handle_internal_topic(self, kind: TopicKind, _request: Empty, timeout_ms: int) -> Empty:
-        self._leading()
+        self._require_leader()
         replicas = self._policy.replication_factor
         partitions = self.internal_partitions
         self._expect_nodes(replicas)
@@ -475,7 +475,7 @@ class Controller:
         if leader is None:
             group = self._replicas.group(CONTROLLER_GROUP)
             voters = () if group is None else group.voters()
-            raise no_leader("the controller", (voter.node for voter in voters), self._replicas.silence)
+            raise no_leader_error("the controller", (voter.node for voter in voters), self._replicas.silence_ms)
         send = self.peer_methods.call if leader[0] == self.node_id else partial(self._forward, leader[0])
         return await method.call(send, request, timeout_ms)
 
@@ -530,7 +530,7 @@ class Controller:
                 while not self.image.users.secret:
                     await self.change()
         except TimeoutError:
-            raise too_late() from None
+            raise no_quorum_error() from None
 
     async def call_with_retries(
         self, method: PeerMethod[RequestT, ResponseT], request: RequestT, timeout_ms: int
@@ -557,13 +557,13 @@ class Controller:
         again (`unfence`).
         """
 
-        def decided(image: MetadataImage) -> list[Event]:
+        def fencing_events(image: MetadataImage) -> list[Event]:
             return [
                 *(event for node in fence for event in nodes.set_fenced(image, node, True)),
                 *(event for node in unfence for event in nodes.set_fenced(image, node, False)),
             ]
 
-        await self.decide(decided, timeout_ms)
+        await self.decide(fencing_events, timeout_ms)
 
     def leaders(self) -> dict[GroupId, NodeId]:
         """Return the leader of each partition, as far as this node knows."""

@@ -183,17 +183,17 @@ class DiskEpochs:
         """Nodes that have witnessed an epoch of this start, or whose version is too old to witness any."""
         self._timeouts_ms: dict[StoreId, int] = {}
         """The lengthened timeouts of the witnesses that have missed one."""
-        self._held: dict[StoreId, list[Frame]] = {}
+        self._buffered_frames: dict[StoreId, list[Frame]] = {}
         self._tasks = BackgroundTasks("epochs", self._fail)
         self.is_lost = False
         """Whether this disk was restored from an older copy. If so, this node drops the frames of all other nodes."""
         self.peer_methods = WITNESS_EPOCH.handled_by(self.handle)
 
     @cached_property
-    def _failed(self) -> asyncio.Future[None]:
+    def _failure(self) -> asyncio.Future[None]:
         return asyncio.get_running_loop().create_future()
 
-    def witnessed(self, disk: StoreId) -> Epoch | None:
+    def witnessed_epoch(self, disk: StoreId) -> Epoch | None:
         """Return the newest rollback-detection marker (epoch) that this node has stored for a peer's `disk`, or
         None.
         """
@@ -204,9 +204,9 @@ class DiskEpochs:
         this disk turns out to be restored from an older copy.
         """
         while True:
-            await asyncio.wait({self._failed}, timeout=RENEW_S)
-            if self._failed.done():
-                self._failed.result()
+            await asyncio.wait({self._failure}, timeout=RENEW_S)
+            if self._failure.done():
+                self._failure.result()
             for peer in list(self._witnesses.values()):
                 self._tasks.spawn(self._renew(peer))
 
@@ -223,10 +223,10 @@ class DiskEpochs:
         if peer.store in self._witnesses:
             self._deliver(peer, frame)
             return
-        held = self._held.get(peer.store)
+        held = self._buffered_frames.get(peer.store)
         if held is None:
-            held = self._held[peer.store] = []
-            self._tasks.spawn(self._introduce(peer))
+            held = self._buffered_frames[peer.store] = []
+            self._tasks.spawn(self._introduce_to_peer(peer))
         if len(held) < FRAMES_HELD_MAX:
             held.append(frame)
         elif frame.notices:
@@ -235,7 +235,7 @@ class DiskEpochs:
 
     # -- sending epochs ----------------------------------------------------------------------------------------------
 
-    async def _introduce(self, peer: PeerInfo) -> None:
+    async def _introduce_to_peer(self, peer: PeerInfo) -> None:
         while True:
             if await self._is_witness(peer):
                 break
@@ -243,7 +243,7 @@ class DiskEpochs:
         if self.is_lost:
             return
         self._witnesses[peer.store] = peer
-        for frame in self._held.pop(peer.store):
+        for frame in self._buffered_frames.pop(peer.store):
             self._deliver(peer, frame)
 
     async def _is_witness(self, peer: PeerInfo) -> bool:
@@ -288,7 +288,7 @@ class DiskEpochs:
             self._timeouts_ms[peer.store] = min(2 * timeout_ms, ANSWER_WITHIN_MS_MAX)
             raise
         if answer.HasField("unknown"):
-            await self._lose(f"node {peer.node} has seen a later state of this disk")
+            await self._on_rollback_detected(f"node {peer.node} has seen a later state of this disk")
         else:
             self._row.shown[peer.store] = ShownEpochs(confirmed=shown.pending)
 
@@ -296,7 +296,7 @@ class DiskEpochs:
         confirmed = self._row.shown[peer.store].confirmed
         return None if confirmed is None else confirmed.boot_count
 
-    async def _lose(self, reason: str) -> None:
+    async def _on_rollback_detected(self, reason: str) -> None:
         """Handle a detected disk rollback: drop all Raft messages from other nodes, and store the reason for the next
         start.
         """
@@ -324,7 +324,7 @@ class DiskEpochs:
         shown = from_message(Epoch, message.shown)
         confirmed = from_message(Epoch, message.confirmed) if message.HasField("confirmed") else None
         held = self._row.witnessed.get(disk)
-        if held is not None and not _knows(held, confirmed, shown):
+        if held is not None and not _is_consistent_with(held, confirmed, shown):
             _log.error("a disk was put back from an older copy", peer=message.disk.node)
             return peer_pb2.WitnessEpochResponse(unknown=to_fields(held))
         self._row.witnessed[disk] = shown
@@ -344,11 +344,11 @@ class DiskEpochs:
 
     def _fail(self, error: BaseException) -> None:
         """Make ``run`` raise `error`."""
-        if not self._failed.done():
-            self._failed.set_exception(error)
+        if not self._failure.done():
+            self._failure.set_exception(error)
 
 
-def _knows(held: Epoch, confirmed: Epoch | None, shown: Epoch) -> bool:
+def _is_consistent_with(held: Epoch, confirmed: Epoch | None, shown: Epoch) -> bool:
     """Return whether the rollback-detection markers (epochs) that a peer reports are consistent with `held`, the marker
     that this node stored for the peer earlier.
 
@@ -366,7 +366,7 @@ TERMS_SPARE = 1_000
 node. There are few such terms, because each requires a majority of pre-votes."""
 
 
-def lost_history(store: Store) -> str | None:
+def rollback_reason(store: Store) -> str | None:
     """Return the stored reason why this disk is considered rolled back, or None if it may join. Raises StorageError."""
     try:
         row = storage_pb2.LostHistoryRow.FromString(store.node_value(LOST_HISTORY_KEY) or b"")
@@ -375,7 +375,7 @@ def lost_history(store: Store) -> str | None:
     return row.reason or None
 
 
-async def regain(
+async def prepare_rejoin(
     config: NodeConfig,
     formation: Formation,
     me: ReplicaId,
@@ -391,7 +391,7 @@ async def regain(
 
     This waits for all other nodes. `waiting` is called with the reason for the wait whenever the reason changes.
     """
-    request = formation.question(config.cluster.cluster, me, config.peer_address.host, config.peer_address.port)
+    request = formation.identify_request(config.cluster.cluster, me, config.peer_address.host, config.peer_address.port)
     request.lost_history = True
     addresses = {node: (at.host, at.port) for node in config.peers for at in [config.dial(node)]}
     last_reason = ""
@@ -405,7 +405,7 @@ async def regain(
         for answer in cluster_answers.values():
             for address in answer.nodes:
                 addresses.setdefault(NodeId(address.node), (address.peer_host, address.peer_port))
-        missing = _missing(cluster_answers, me, frozenset(config.peers))
+        missing = _nodes_without_term(cluster_answers, me, frozenset(config.peers))
         # The processes of a host are rolled back together, and would wait for each other forever. They have nothing to
         # report either: the other voters of this node's groups are on other hosts.
         rolled_back = {
@@ -418,14 +418,14 @@ async def regain(
         if not missing and not is_given_up:
             _suspect_all(store, cluster_answers)
             return
-        reason = _given_up(me.node) if is_given_up else _waits_for(missing)
+        reason = _disk_abandoned_message(me.node) if is_given_up else _waiting_for_nodes_message(missing)
         if reason != last_reason:
             last_reason = reason
             waiting(reason)
         await asyncio.sleep(PAUSE_S)
 
 
-def _waits_for(missing: list[NodeId]) -> str:
+def _waiting_for_nodes_message(missing: list[NodeId]) -> str:
     return (
         "this disk was restored from an older copy, and cannot rejoin until all other nodes have reported what it may "
         f"have lost: waiting for node {', '.join(map(str, missing))}. If one of them is permanently lost, run 'raftmq "
@@ -433,14 +433,14 @@ def _waits_for(missing: list[NodeId]) -> str:
     )
 
 
-def _given_up(me: NodeId) -> str:
+def _disk_abandoned_message(me: NodeId) -> str:
     return (
         "this disk was restored from an older copy, and the other nodes have since abandoned it: start the node with "
         f"an empty data directory, then run 'raftmq cluster repair-node {me}'"
     )
 
 
-def _missing(
+def _nodes_without_term(
     cluster_answers: Mapping[NodeId, peer_pb2.IdentifyResponse], me: ReplicaId, peers: frozenset[NodeId]
 ) -> list[NodeId]:
     """Return the sorted ids of the nodes that have not yet reported their newest Raft term. A rolled-back disk must
@@ -460,7 +460,7 @@ def _suspect_all(store: Store, cluster_answers: Mapping[NodeId, peer_pb2.Identif
         held = from_message(Epoch, answer.witnessed) if answer.HasField("witnessed") else None
         shown[StoreId(answer.me.store)] = ShownEpochs(confirmed=held)
         boots.append(BootCount(0) if held is None else held.boot_count)
-    store.suspect_all(
+    store.mark_all_suspect(
         Term(max(answer.newest_term for answer in cluster_answers.values()) + TERMS_SPARE),
         BootCount(max(boots) + BOOTS_SPARE),
         [

@@ -38,7 +38,7 @@ class Condition(Enum):
     UNVERIFIABLE = auto()
 
 
-class Finding(NamedTuple):
+class CopyFinding(NamedTuple):
     condition: Condition
     reason: str = ""
 
@@ -75,41 +75,41 @@ class KeptCopies:
         committed = quorum_value(configuration.membership, configuration.match_index.__getitem__)
         assert committed is not None, "a group with a leader has voters"
 
-        async def examine(replica: ReplicaId) -> Finding:
+        async def examine(replica: ReplicaId) -> CopyFinding:
             node = image.nodes.get(replica.node)
             if node is None or node.fenced:
-                return Finding(Condition.UNFIT, f"node {replica.node} is down")
+                return CopyFinding(Condition.UNFIT, f"node {replica.node} is down")
             request = repair_pb2.VerifyReplicaRequest(
                 group=group, store=replica.store, operation=operation, committed_index=committed
             )
             finding = await self._ask(replica.node, request, timeout_ms)
             if finding.condition is not Condition.UNFIT and replica not in configuration.caught_up:
-                return Finding(Condition.UNFIT, f"the replica on node {replica.node} is not in sync")
+                return CopyFinding(Condition.UNFIT, f"the replica on node {replica.node} is not in sync")
             return finding
 
         replicas = sorted(staying)
         findings = await asyncio.gather(*map(examine, replicas))
         return explain_wait(dict(zip(replicas, findings, strict=True)), added, is_reduced=is_reduced)
 
-    async def _ask(self, node: NodeId, request: repair_pb2.VerifyReplicaRequest, timeout_ms: int) -> Finding:
+    async def _ask(self, node: NodeId, request: repair_pb2.VerifyReplicaRequest, timeout_ms: int) -> CopyFinding:
         send = self._scans.peer_methods.call if node == self._me else partial(self._forward, node)
         try:
             response = await VERIFY_REPLICA.call(send, request, timeout_ms)
         except Unimplemented:
-            return Finding(Condition.UNVERIFIABLE, f"node {node} must be upgraded before it can verify its replica")
+            return CopyFinding(Condition.UNVERIFIABLE, f"node {node} must be upgraded before it can verify its replica")
         except RaftmqError as error:
-            return Finding(Condition.PENDING, f"node {node} does not answer: {error.message}")
+            return CopyFinding(Condition.PENDING, f"node {node} does not answer: {error.message}")
         if response.is_verified:
-            return Finding(Condition.VERIFIED)
+            return CopyFinding(Condition.VERIFIED)
         if response.obstacle:
-            return Finding(Condition.UNFIT, response.obstacle)
+            return CopyFinding(Condition.UNFIT, response.obstacle)
         if response.is_damaged:
-            return Finding(Condition.PENDING, f"node {node} is repairing its replica")
+            return CopyFinding(Condition.PENDING, f"node {node} is repairing its replica")
         percent = min(99, 100 * response.read_bytes // max(1, response.stored_bytes))
-        return Finding(Condition.PENDING, f"node {node} is verifying its replica: {percent}%")
+        return CopyFinding(Condition.PENDING, f"node {node} is verifying its replica: {percent}%")
 
 
-def explain_wait(findings: Mapping[ReplicaId, Finding], added: Collection[ReplicaId], *, is_reduced: bool) -> str:
+def explain_wait(findings: Mapping[ReplicaId, CopyFinding], added: Collection[ReplicaId], *, is_reduced: bool) -> str:
     """Return why no copy may be removed yet, or "". A reason that may need an operator comes first."""
     trusted = {Condition.VERIFIED} if is_reduced else {Condition.VERIFIED, Condition.UNVERIFIABLE}
     doubtful = {replica: finding for replica, finding in findings.items() if finding.condition not in trusted}

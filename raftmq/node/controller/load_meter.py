@@ -69,7 +69,7 @@ class LoadMeter:
                 size[group] = max(size.get(group, 0), replica.size)
                 traffic[group] += replica.traffic_bytes_per_s
         free = {node: answer.free_bytes for node, answer in answers.items()}
-        short = [node for node in live if self._replicas.disk_of(node) is not DiskLevel.AMPLE]
+        short = [node for node in live if self._replicas.disk_level_of(node) is not DiskLevel.AMPLE]
         return Measurements(size, traffic, free, short)
 
     async def _ask(self, node: NodeId) -> peer_pb2.MeasureNodeResponse:

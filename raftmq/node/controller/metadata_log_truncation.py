@@ -45,11 +45,11 @@ class MetadataTruncation:
         assert isinstance(replica.machine, MetadataMachine)
         if not replica.can_serve() or not replica.machine.has_snapshots:
             return
-        start, size = self._maintenance.removable(replica, now, self.held_bytes_max)
+        start, size = self._maintenance.removable_prefix(replica, now, self.held_bytes_max)
         if size >= self.log_bytes_max and start > replica.machine.raft_start:
             proposal = Proposal(events.VERSION, 0, events.encode_truncation(start))
-            self._replicas.begin_command(CONTROLLER_GROUP, proposal, self._ended)
+            self._replicas.begin_command(CONTROLLER_GROUP, proposal, self._on_truncation_done)
             self._is_in_flight = True
 
-    def _ended(self, _answer: object) -> None:
+    def _on_truncation_done(self, _answer: object) -> None:
         self._is_in_flight = False

@@ -17,7 +17,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 
 from raftmq.common.ids import GroupId, NodeId
 from raftmq.core.metadata.events import Event, PartitionsAdded, TopicCreated
-from raftmq.core.metadata.image import Load
+from raftmq.core.metadata.image import NodeLoad
 from raftmq.errors import PreconditionFailed
 from raftmq.node.replica.liveness.election_timeout import CEILING
 
@@ -51,7 +51,7 @@ class Capacity:
         """The partitions of the last large topic for which no leader is known yet."""
         self._until = 0.0
 
-    def expect(self, decided: Sequence[Event], before: Mapping[NodeId, Load]) -> Sequence[Event]:
+    def expect(self, decided: Sequence[Event], before: Mapping[NodeId, NodeLoad]) -> Sequence[Event]:
         """Raise PreconditionFailed if the new partitions in a metadata change would overload a node. Otherwise return
         the change's events, `decided`, as they are.
 
@@ -61,7 +61,7 @@ class Capacity:
             if isinstance(event, TopicCreated | PartitionsAdded) and len(event.partitions) > LARGE:
                 more = Counter(replica.node for partition in event.partitions for replica in partition.replicas)
                 for node, replicas in sorted(more.items()):
-                    self._expect(node, before.get(node, Load()).replicas, replicas)
+                    self._expect(node, before.get(node, NodeLoad()).replicas, replicas)
         return decided
 
     def _expect(self, node: NodeId, present: int, more: int) -> None:
@@ -75,7 +75,7 @@ class Capacity:
                 field="partitions",
             )
 
-    async def turn(self, partitions: int, deadline: float) -> None:
+    async def wait_for_turn(self, partitions: int, deadline: float) -> None:
         """Wait until a topic with `partitions` partitions may be created. Large topics are created one at a time.
 
         Raises PreconditionFailed if that is after `deadline`. The error is not retriable, because an automatic retry
@@ -85,7 +85,7 @@ class Capacity:
             return
         try:
             async with asyncio.timeout_at(min(deadline, self._until)):
-                await self.led(self._electing)
+                await self.wait_for_leaders(self._electing)
         except TimeoutError:
             if deadline < self._until:
                 raise PreconditionFailed(
@@ -95,12 +95,12 @@ class Capacity:
                     field="partitions",
                 ) from None
 
-    def created(self, groups: Sequence[GroupId]) -> None:
+    def note_created(self, groups: Sequence[GroupId]) -> None:
         if len(groups) > LARGE:
             self._electing = list(groups)
             self._until = asyncio.get_running_loop().time() + TIMEOUT_S
 
-    async def led(self, waiting: list[GroupId]) -> None:
+    async def wait_for_leaders(self, waiting: list[GroupId]) -> None:
         """Wait until every Raft group in `waiting` has a leader, and remove each from the list once it does."""
         while waiting:
             if self._is_led(waiting[-1]):

@@ -49,7 +49,7 @@ class PeerAddresses:
         self._image = MetadataImage()
         self._reported: dict[NodeId, Address] = {}
 
-    def follow(self, image: MetadataImage, unreached: Collection[NodeId]) -> None:
+    def on_metadata_changed(self, image: MetadataImage, unreached: Collection[NodeId]) -> None:
         """Update the peer addresses after a metadata change.
 
         A connected node keeps its address, because the metadata may be older than that address while this node replays
@@ -60,13 +60,13 @@ class PeerAddresses:
         self._reported = {
             node: at for node, at in self._reported.items() if node in unreached or at == self.dialled.get(node)
         }
-        before = {node: (self.places(node), self._disk(node)) for node in self.dialled}
+        before = {node: (self.addresses_of(node), self._disk(node)) for node in self.dialled}
         self._image = image
         # Nodes that are being added or removed are dialled until that is finished.
         nodes = {*self._config.peers, *image.nodes, *image.addresses()} - {self._config.node_id}
         dialled = {}
         for node in sorted(nodes):
-            addresses = self.places(node)
+            addresses = self.addresses_of(node)
             old_addresses, old_disk = before.get(node, ((), None))
             is_same = old_disk in (None, self._disk(node))  # the old disk's process may still answer at its old address
             if node in before and is_same and (node not in unreached or addresses == old_addresses):
@@ -82,7 +82,7 @@ class PeerAddresses:
         node_record = self._image.nodes.get(node)
         return None if node_record is None else node_record.id
 
-    def places(self, node: NodeId) -> tuple[Address, ...]:
+    def addresses_of(self, node: NodeId) -> tuple[Address, ...]:
         """Return all known addresses of a node without duplicates, with the most authoritative address first."""
         override = self._config.entry.peer_overrides.get(node)
         if override is not None:
@@ -107,10 +107,10 @@ class PeerAddresses:
             check_address(host, port)
         except InvalidArgument:
             return
-        if (host, port) not in self.places(node):
+        if (host, port) not in self.addresses_of(node):
             self._reported[node] = host, port
 
-    def known(self) -> dict[NodeId, Address]:
+    def shared_addresses(self) -> dict[NodeId, Address]:
         """Return the node addresses to share with peers: the ones that this node dials, except for its own
         ``peer_overrides``.
         """
@@ -181,16 +181,16 @@ class PeerDiscovery:
             await next_turn(INTERVAL_S)
             alone = 0 if self._has_controller() else alone + 1
             if alone >= LOOKS_BEFORE_ASKING:
-                await self._ask_around()
+                await self._probe_peers()
             else:
                 self.missing = ""
                 self.members = frozenset()
                 self._report_removed(False)
-                lost = [node for node in sorted(self._unreached()) if len(self._peers.places(node)) > 1]
+                lost = [node for node in sorted(self._unreached()) if len(self._peers.addresses_of(node)) > 1]
                 if lost:
                     self._find(await self._ask(lost))
 
-    async def _ask_around(self) -> None:
+    async def _probe_peers(self) -> None:
         dialled = list(self._peers.dialled)
         answers = await self._ask(dialled)
         unreached = self._unreached()
@@ -212,10 +212,10 @@ class PeerDiscovery:
             self.addresses = unknown
             self._heard()
         self._find(answers)
-        self._complain(answers)
+        self._log_missing_nodes(answers)
 
     async def _ask(self, nodes: Collection[NodeId]) -> Answers:
-        addresses = {(node, at): at for node in nodes for at in self._peers.places(node)}
+        addresses = {(node, at): at for node in nodes for at in self._peers.addresses_of(node)}
         return await ask_all(addresses, self._identify, self._request)
 
     def _find(self, answers: Answers) -> None:
@@ -230,13 +230,13 @@ class PeerDiscovery:
             _log.info("found nodes at other addresses than those they had", nodes=moved)
             self._heard()
 
-    def _complain(self, answers: Answers) -> None:
+    def _log_missing_nodes(self, answers: Answers) -> None:
         """Log which nodes are missing, whenever that changes."""
         silent = []
         for node in sorted(self._unreached()):
             asked = {at: answer for (asked_node, at), answer in answers.items() if asked_node == node}
             if asked and not any(self._is(answer, node) for answer in asked.values()):
-                addresses = " or ".join(self._said(at, answer) for at, answer in asked.items())
+                addresses = " or ".join(self._format_address(at, answer) for at, answer in asked.items())
                 silent.append(f"node {node} does not answer at {addresses}")
         missing = "" if not silent or self._has_controller() else f"{'; '.join(silent)}: {REMEDY}"
         if missing and missing != self.missing:
@@ -246,7 +246,7 @@ class PeerDiscovery:
     def _is(self, answer: peer_pb2.IdentifyResponse | None, node: NodeId) -> TypeGuard[peer_pb2.IdentifyResponse]:
         return answer is not None and answer.cluster_id == self._cluster_id and answer.me.node == node
 
-    def _said(self, at: tuple[str, int], answer: peer_pb2.IdentifyResponse | None) -> str:
+    def _format_address(self, at: tuple[str, int], answer: peer_pb2.IdentifyResponse | None) -> str:
         """Format an address for an error message, noting which unexpected node answered there, if any."""
         if answer is None:
             return str(HostPort(*at))

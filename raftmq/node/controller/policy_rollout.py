@@ -20,7 +20,7 @@ from raftmq.core.metadata.events import Event
 from raftmq.core.metadata.exchanges import ExchangeRecord
 from raftmq.core.metadata.image import MetadataImage, TopicRecord
 from raftmq.core.metadata.immutable_maps import changed_keys
-from raftmq.core.metadata.policies import RankedPolicies, compiled
+from raftmq.core.metadata.policies import RankedPolicies, compile_pattern
 from raftmq.core.metadata.policy_reconciliation import updates
 from raftmq.errors import RaftmqError
 from raftmq.node.controller.controller import Controller
@@ -89,7 +89,7 @@ class PolicyRollout:
         """
         for prefix in changed_keys(self._compiled, policies):
             for policy in policies.get(prefix, ()):
-                compiled(policy.pattern)
+                compile_pattern(policy.pattern)
                 await pause()
         self._compiled = policies
 

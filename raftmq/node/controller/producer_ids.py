@@ -43,7 +43,7 @@ class ProducerIds:
                 self._block = left
             return id_offset(self._controller.cluster_id) + block[0]
 
-    async def stock(self, timeout_ms: int) -> None:
+    async def prefetch_block(self, timeout_ms: int) -> None:
         """Prefetch a block of producer ids when a tenth of the current one is left, so that producers can start while
         the controller has no quorum. Raises RaftmqError if the call to the controller leader fails.
         """

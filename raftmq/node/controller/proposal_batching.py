@@ -75,7 +75,7 @@ class Decisions:
         """
         request = _Request(decide, asyncio.get_running_loop().create_future())
         self._waiting.append(request)
-        self._go_on()
+        self._propose_pending()
         try:
             async with asyncio.timeout(timeout_ms / 1000):
                 return await request.answer
@@ -83,7 +83,7 @@ class Decisions:
             if request.is_proposed:
                 late = "the command was appended, but not committed in time"
                 raise DeadlineExceeded(late, outcome=Outcome.UNKNOWN) from None
-            raise too_late() from None
+            raise no_quorum_error() from None
 
     def wake(self) -> None:
         """Schedule the pending metadata changes for the next event loop iteration.
@@ -92,9 +92,9 @@ class Decisions:
         """
         if self._waiting and not self._is_due:
             self._is_due = True
-            asyncio.get_running_loop().call_soon(self._go_on)
+            asyncio.get_running_loop().call_soon(self._propose_pending)
 
-    def _go_on(self) -> None:
+    def _propose_pending(self) -> None:
         """Compute and propose the pending metadata changes, if that is possible now."""
         self._is_due = False
         while self._waiting:
@@ -129,7 +129,7 @@ class Decisions:
                     # An invalid event must fail its caller now. Once committed, it would halt every node.
                     fitting, after = self._replay(image, request.outcome)
                     body += events.encode(fitting)  # concatenated protobuf messages merge into one
-                    image = after.at(LogIndex(replica.node.last_index + 1))
+                    image = after.with_version(LogIndex(replica.node.last_index + 1))
                     request.is_proposed = True
             except Exception as error:  # noqa: BLE001  the caller gets the error
                 request.outcome = error
@@ -140,11 +140,11 @@ class Decisions:
         if made:
             draft = Proposal(events.VERSION, 0, body)
             try:
-                self._replicas.begin_command(CONTROLLER_GROUP, draft, partial(self._ended, made))
+                self._replicas.begin_command(CONTROLLER_GROUP, draft, partial(self._report_outcome, made))
             except RaftmqError as rejection:
-                self._ended(made, rejection)
+                self._report_outcome(made, rejection)
 
-    def _ended(self, made: Sequence[_Request], answer: object) -> None:
+    def _report_outcome(self, made: Sequence[_Request], answer: object) -> None:
         """Report the outcome of one log entry to the callers that wait for it.
 
         `answer` is an error if the entry is not known to be applied.
@@ -158,5 +158,5 @@ class Decisions:
             request.settle()
 
 
-def too_late() -> DeadlineExceeded:
+def no_quorum_error() -> DeadlineExceeded:
     return DeadlineExceeded("the controller has no quorum, or is catching up", outcome=Outcome.NOT_APPLIED)

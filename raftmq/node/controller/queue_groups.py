@@ -32,11 +32,11 @@ class QueueGroups:
     def __init__(self, controller: MetadataAccess) -> None:
         self._controller = controller
 
-    def of(self, topic_id: int) -> Sequence[QueueGroupRecord]:
+    def for_topic(self, topic_id: int) -> Sequence[QueueGroupRecord]:
         """Return the queue groups of a topic, as this node knows them, ordered by number."""
         return self._controller.image.queue_groups_of(topic_id)
 
-    def known(self, topic: str, name: str) -> QueueGroupRecord | None:
+    def find_group(self, topic: str, name: str) -> QueueGroupRecord | None:
         image = self._controller.image
         if (record := image.topics.get(topic)) is not None:
             for group in image.queue_groups_of(record.topic_id):
@@ -55,9 +55,9 @@ class QueueGroups:
             return resume_redrive_policies(image, queue_groups.set_group(image, request), request.topic)
 
         if validate_only:
-            return _found(self._controller.preview(decide), request)
+            return _require_group(self._controller.preview(decide), request)
         await self._controller.decide(decide, timeout_ms)
-        return _found(self._controller.image, request)
+        return _require_group(self._controller.image, request)
 
     async def delete(self, topic: str, name: str, timeout_ms: int) -> None:
         """Delete a queue group. Raises UnknownTopic or UnknownQueueGroup if it does not exist.
@@ -72,7 +72,7 @@ class QueueGroups:
 
         Raises InvalidArgument, UnknownTopic, NoLeader, DeadlineExceeded.
         """
-        group = self.known(topic, name)
+        group = self.find_group(topic, name)
         if group is not None:
             return group
         queue_groups.check_group_name(name)
@@ -81,7 +81,7 @@ class QueueGroups:
         await self._controller.call_with_retries(ENSURE_QUEUE_GROUP, request, timeout_ms)
         try:
             async with asyncio.timeout_at(deadline):
-                while (group := self.known(topic, name)) is None:
+                while (group := self.find_group(topic, name)) is None:
                     await self._controller.change()
         except TimeoutError:
             raise DeadlineExceeded(
@@ -98,7 +98,7 @@ class QueueGroups:
         return Empty()
 
 
-def _found(image: MetadataImage, request: SetQueueGroup) -> QueueGroupRecord:
+def _require_group(image: MetadataImage, request: SetQueueGroup) -> QueueGroupRecord:
     topic = image.topics.get(request.topic)
     group = None if topic is None else find(image, topic.topic_id, request.name)
     if group is None:

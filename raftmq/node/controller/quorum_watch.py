@@ -13,7 +13,7 @@ import structlog
 from raftmq.common.aligned_timers import next_turn
 from raftmq.common.ids import CONTROLLER_GROUP, GroupId, NodeId, PartitionId
 from raftmq.node.replica.manager import ReplicaManager
-from raftmq.node.replica.membership import SILENT_AFTER_MS, missing
+from raftmq.node.replica.membership import SILENT_AFTER_MS, nodes_missing_for_quorum
 
 _log = structlog.get_logger(__name__)
 
@@ -40,38 +40,40 @@ class QuorumWatch:
     async def run(self) -> None:
         while True:
             await next_turn(INTERVAL_S)
-            self.look()
+            self.check_quorums()
 
-    def look(self) -> None:
+    def check_quorums(self) -> None:
         """Check once. A loss is logged when two consecutive checks agree, because leaderships end one after another."""
         self._checks += 1
-        seen = self._lost()
+        seen = self._groups_without_quorum()
         before = self._seen
         self._seen = seen
         if seen != before or seen == self._logged:
             return
         for down, groups in seen.items():
             if self._logged.get(down) != groups:
-                _log.error("quorum lost", away=list(down), count=len(groups), partitions=self._named(groups))
+                _log.error("quorum lost", away=list(down), count=len(groups), partitions=self._format_groups(groups))
         if not seen:
             _log.info("quorum is back", count=len({group for groups in self._logged.values() for group in groups}))
         self._logged = seen
 
-    def _lost(self) -> dict[tuple[NodeId, ...], list[GroupId]]:
+    def _groups_without_quorum(self) -> dict[tuple[NodeId, ...], list[GroupId]]:
         """Return the Raft groups that cannot elect a leader, keyed by the nodes that they are missing."""
-        silent = {node for node in self._replicas.heartbeats.nodes if self._replicas.silence(node) >= SILENT_AFTER_MS}
+        silent = {
+            node for node in self._replicas.heartbeats.nodes if self._replicas.silence_ms(node) >= SILENT_AFTER_MS
+        }
         self._heard.update(node for node in self._replicas.heartbeats.nodes if node not in silent)
         if self._checks <= STARTUP_CHECKS:
             silent &= self._heard
         groups_by_down_nodes: dict[tuple[NodeId, ...], list[GroupId]] = {}
         for group_id, group in self._replicas.groups.items() if silent else ():
             if not group.status.is_halted and group.node.leader is None:
-                down = missing((voter.node for voter in group.voters()), silent.__contains__)
+                down = nodes_missing_for_quorum((voter.node for voter in group.voters()), silent.__contains__)
                 if down:
                     groups_by_down_nodes.setdefault(tuple(down), []).append(group_id)
         return groups_by_down_nodes
 
-    def _named(self, groups: list[GroupId]) -> str:
+    def _format_groups(self, groups: list[GroupId]) -> str:
         named = [self._name(group) for group in groups[:NAMED]]
         return ", ".join(named) + (f" and {len(groups) - NAMED} more" if len(groups) > NAMED else "")
 

@@ -35,7 +35,7 @@ class RaftGroupAdmin:
         self._replicas = replicas
         self._forward = forward
         self._clock = clock
-        self.peer_methods = PeerMethods.joined(
+        self.peer_methods = PeerMethods.merge(
             INSPECT_GROUP.handled_by(self._handle_inspect), CHANGE_GROUP.handled_by(self._handle_change)
         )
 
@@ -96,7 +96,9 @@ class RaftGroupAdmin:
             if len(voters) - len(silent) >= needed:
                 return
             if self._clock.tick() >= deadline:
-                raise NotReady(f"node {membership.listed(silent)} does not answer the leader, node {replica.me.node}")
+                raise NotReady(
+                    f"node {membership.format_nodes(silent)} does not answer the leader, node {replica.me.node}"
+                )
             await asyncio.sleep(ANSWER_POLL_S)
         raise NotLeader("this node is no longer the leader of the Raft group")
 

@@ -27,15 +27,22 @@ from raftmq.core.metadata.balance import BalancePlan
 from raftmq.core.metadata.cluster_operations import MOVES_AT_ONCE, SMALL_MOVES_AT_ONCE
 from raftmq.core.metadata.events import Event, OperationKind
 from raftmq.core.metadata.host_grouping import host_of, with_processes
-from raftmq.core.metadata.image import MetadataImage, OperationRecord, OperationState, PartitionRecord, is_vacant, taken
+from raftmq.core.metadata.image import (
+    MetadataImage,
+    OperationRecord,
+    OperationState,
+    PartitionRecord,
+    existing_replicas,
+    is_vacant,
+)
 from raftmq.core.metadata.immutable_maps import differences
-from raftmq.core.metadata.move_estimates import Outlook, moves_of, outlook
-from raftmq.core.raft.forced_reconfiguration import era
+from raftmq.core.metadata.move_estimates import Outlook, estimate_moves, moves_of
+from raftmq.core.raft.forced_reconfiguration import recovery_era
 from raftmq.core.raft.membership import majority
 from raftmq.core.raft.types import Membership
 from raftmq.errors import NotLeader, PreconditionFailed, RaftmqError, UnknownOperation
 from raftmq.node.controller.balancing import Balancer
-from raftmq.node.controller.cluster_bootstrap import Identify, question
+from raftmq.node.controller.cluster_bootstrap import Identify, identify_request
 from raftmq.node.controller.control_loop import MetadataGroup
 from raftmq.node.controller.controller import Controller
 from raftmq.node.controller.kept_copies import KeptCopies
@@ -43,7 +50,7 @@ from raftmq.node.controller.load_meter import LoadMeter
 from raftmq.node.controller.raft_group_admin import RaftGroupAdmin
 from raftmq.node.io_interfaces import Clock
 from raftmq.node.replica.local_replicas import LocalReplicas
-from raftmq.node.replica.membership import Configuration, listed, missing
+from raftmq.node.replica.membership import Configuration, format_nodes, nodes_missing_for_quorum
 
 _log = structlog.get_logger(__name__)
 
@@ -81,7 +88,9 @@ class Operations:
         self._identify = identify
         self._clock = clock
         self._measuring = measuring
-        self._foresee = partial(outlook, bytes_per_s=snapshot_bytes_per_s, verify_bytes_per_s=kept_copies.bytes_per_s)
+        self._foresee = partial(
+            estimate_moves, bytes_per_s=snapshot_bytes_per_s, verify_bytes_per_s=kept_copies.bytes_per_s
+        )
         self._balancing = Balancer(replicas, measuring, clock, snapshot_bytes_per_s)
         self._waits: dict[int, str] = {}
         self._stepped = False
@@ -104,7 +113,7 @@ class Operations:
             peer_host = node_record.peer_host
             peer_port = node_record.peer_port
         cluster_operations.check_address(peer_host, peer_port)
-        answered = await self._who(peer_host, peer_port, "peer_host")
+        answered = await self._identify_node(peer_host, peer_port, "peer_host")
         return await self._begin(
             lambda image, now: cluster_operations.add_node(image, node, answered, peer_host, peer_port, now),
             timeout_ms,
@@ -163,7 +172,7 @@ class Operations:
         Raises the errors of ``operations.repair_node``, and PreconditionFailed if the node does not respond.
         """
         answered = {
-            node_record.id.node: await self._who(node_record.peer_host, node_record.peer_port, "node_id")
+            node_record.id.node: await self._identify_node(node_record.peer_host, node_record.peer_port, "node_id")
             for node_record in with_processes(self._controller.image, node)
         }
         in_sync = await self._in_sync_after_elections()
@@ -179,19 +188,21 @@ class Operations:
 
         Raises PreconditionFailed if a balance is already in progress.
         """
-        self._controller.preview(lambda image: cluster_operations.balance(image, 0, 0))
+        self._controller.preview(lambda image: cluster_operations.start_rebalance(image, 0, 0))
         image, now = self._controller.image, self._clock.wall_ms()
         plan, measured = await self._balancing.plan(image)
         if not (plan.moves or plan.preferences):
-            return _balanced(plan, now)
+            return _already_balanced_result(plan, now)
         if validate_only:
-            preview = self._controller.preview(lambda image: cluster_operations.balance(image, len(plan.moves), now))
+            preview = self._controller.preview(
+                lambda image: cluster_operations.start_rebalance(image, len(plan.moves), now)
+            )
             foreseen = self._foresee(image, plan.moves, measured.size, preferences=plan.preferences, at_once=1)
-            return _checked(preview.operations[image.next_operation_id], foreseen)
+            return _to_dry_run(preview.operations[image.next_operation_id], foreseen)
         begun = await self._begin(
-            lambda image, now: cluster_operations.balance(image, len(plan.moves), now), timeout_ms
+            lambda image, now: cluster_operations.start_rebalance(image, len(plan.moves), now), timeout_ms
         )
-        self._balancing.follow(begun.id, plan, measured)
+        self._balancing.set_plan(begun.id, plan, measured)
         return begun
 
     async def cancel(self, operation: int, timeout_ms: int) -> OperationRecord:
@@ -205,7 +216,7 @@ class Operations:
             raise UnknownOperation(f"there is no cluster operation {operation}", field="operation_id")
         return operation_record
 
-    def waits(self, operation: OperationRecord) -> str:
+    def waiting_reason_of(self, operation: OperationRecord) -> str:
         """Return what a running cluster operation was last seen waiting for, or why a finished operation ended."""
         if operation.is_over:
             return operation.reason
@@ -217,17 +228,17 @@ class Operations:
         if operation.is_over:
             return 0
         if operation.kind is OperationKind.BALANCE:
-            return self._balancing.left(image, operation)
+            return self._balancing.moves_left(image, operation)
         if operation.kind is OperationKind.CHANGE_REPLICATION_FACTOR:
             return replication_factor.moves_left(image, operation)
-        left = len(cluster_operations.left(image, operation))
+        left = len(cluster_operations.partitions_left_to_move(image, operation))
         return left * operation.moves if operation.kind is OperationKind.MOVE_REPLICA else left
 
-    async def _who(self, host: str, port: int, field: str) -> ReplicaId:
+    async def _identify_node(self, host: str, port: int, field: str) -> ReplicaId:
         """Return the node and disk that answer at an address. Raises PreconditionFailed."""
         me = self._replicas.me
         try:
-            request = question(self._controller.cluster_name, me)
+            request = identify_request(self._controller.cluster_name, me)
             answer = await self._identify(host, port, request, IDENTIFY_WITHIN_S)
         except RaftmqError as error:
             raise PreconditionFailed(
@@ -248,11 +259,11 @@ class Operations:
             number = self._controller.image.next_operation_id
             preview = self._controller.preview(lambda image: decide(image, now))
             operation = preview.operations[number]
-            begun = [started for started in preview.running() if started.id >= number]
+            begun = [started for started in preview.running_operations() if started.id >= number]
             in_sync = self._in_sync(preview)
             moves = [move for started in begun for move in moves_of(preview, started, in_sync)]
             size = (await self._measuring.survey(preview)).size if moves else {}
-            return _checked(operation, self._foresee(preview, moves, size))
+            return _to_dry_run(operation, self._foresee(preview, moves, size))
         decided = await self._controller.decide(lambda image: decide(image, now), timeout_ms)
         started = decided[0]
         operation = self._controller.image.operations[started.operation]  # type: ignore[union-attr]
@@ -294,31 +305,33 @@ class Operations:
     def _timeout_ms(self) -> int:
         """The time allowed for one step. It grows with the delays of overloaded nodes, or no step would ever end."""
         replicas = self._replicas
-        return int(CALL_TIMEOUT_MS * replicas.adaptive_timeout.slack(replicas.me.node))
+        return int(CALL_TIMEOUT_MS * replicas.adaptive_timeout.timeout_factor(replicas.me.node))
 
     async def run(self) -> None:
         while True:
             await asyncio.sleep(BUSY_INTERVAL_S if self._stepped else INTERVAL_S)
             self._stepped = False
-            while not self._replicas.leads(CONTROLLER_GROUP) or not self._controller.image.running():
+            while not self._replicas.leads(CONTROLLER_GROUP) or not self._controller.image.running_operations():
                 self._waits.clear()
                 self._outdated.clear()
                 self._sizes = None
                 self._balancing.forget()
                 await self._controller.change()
             try:
-                await self._round()
+                await self._run_round()
             except RaftmqError as error:
                 _log.info("operations wait", reason=error.reason, detail=error.message)
 
-    async def _round(self) -> None:
+    async def _run_round(self) -> None:
         await self._replicas.barrier(CONTROLLER_GROUP, self._timeout_ms)
         image = self._controller.image
-        running = image.running()
-        waits = await asyncio.gather(*(self._reason_of(self._drive(image, operation)) for operation in running))
+        running = image.running_operations()
+        waits = await asyncio.gather(
+            *(self._step_status(self._advance_operation(image, operation)) for operation in running)
+        )
         self._waits = {operation.id: reason for operation, reason in zip(running, waits, strict=True)}
 
-    async def _reason_of(self, work: Awaitable[str]) -> str:
+    async def _step_status(self, work: Awaitable[str]) -> str:
         """Await one step of a cluster operation, and return its status text: what it is waiting for, or its error
         message. Raises NotLeader if this node no longer leads the controller.
         """
@@ -331,7 +344,7 @@ class Operations:
         except RaftmqError as error:
             return error.message
 
-    async def _drive(self, image: MetadataImage, operation: OperationRecord) -> str:
+    async def _advance_operation(self, image: MetadataImage, operation: OperationRecord) -> str:
         """Advance a cluster operation as far as is possible now, and return a description of what it is waiting for."""
         is_balance = operation.kind is OperationKind.BALANCE
         moving = image.moves_of(operation.id)
@@ -339,7 +352,7 @@ class Operations:
             return "starting replica moves"
         if moving:
             waits = await asyncio.gather(
-                *(self._reason_of(self._move(image, operation, partition)) for partition in moving)
+                *(self._step_status(self._move(image, operation, partition)) for partition in moving)
             )
             reasons = [
                 f"{image.groups[partition.group][0]}/{partition.partition}: {reason}"
@@ -352,11 +365,11 @@ class Operations:
             await self._end(operation, is_cancelled=True)
             return ""
         if is_balance:
-            waits_for = await self._balancing.look_again(image, operation)
+            waits_for = await self._balancing.replan(image, operation)
             if not waits_for:
                 await self._end(operation)
             return waits_for
-        if left := cluster_operations.left(image, operation):
+        if left := cluster_operations.partitions_left_to_move(image, operation):
             topic, partition = left[0]
             return f"no live node can take the replica of {topic.name}/{partition.partition}, or it is being moved"
         is_resize = operation.kind is OperationKind.CHANGE_REPLICATION_FACTOR
@@ -367,7 +380,7 @@ class Operations:
             why = "the remaining partitions lack live nodes or in-sync replicas, or are being moved"
             awaited = replication_factor.find_awaited_nodes(image, operation, self._in_sync(image))
             return why + _name_waited_for(awaited)
-        if not is_resize and (waits_for := self._unsettled(image, operation)):
+        if not is_resize and (waits_for := self._waiting_reason(image, operation)):
             return waits_for
         is_leaving = operation.kind in (OperationKind.DRAIN_NODE, OperationKind.REMOVE_NODE)
         if is_leaving and (waits_for := await self._verify_metadata(image, operation)):
@@ -384,16 +397,16 @@ class Operations:
             return False
         next_moves: Callable[[MetadataImage, OperationRecord], list[Event]] = self._balancing.next_moves
         if operation.kind is not OperationKind.BALANCE:
-            size = await self._measured(image) if operation.moves > MOVES_AT_ONCE else None
+            size = await self._partition_sizes(image) if operation.moves > MOVES_AT_ONCE else None
             next_moves = partial(cluster_operations.next_moves, size=size)
             if operation.kind is OperationKind.CHANGE_REPLICATION_FACTOR:
                 next_moves = partial(replication_factor.next_moves, in_sync=self._in_sync(image), size=size)
         if not next_moves(image, operation):
             return False
-        self._balancing.began(operation, await self._decide(lambda image: next_moves(image, operation)))
+        self._balancing.note_moves_started(operation, await self._decide(lambda image: next_moves(image, operation)))
         return True
 
-    async def _measured(self, image: MetadataImage) -> Mapping[GroupId, int]:
+    async def _partition_sizes(self, image: MetadataImage) -> Mapping[GroupId, int]:
         now = self._clock.tick()
         if self._sizes is None or now - self._sizes[0] >= SIZES_VALID_MS:
             self._sizes = now, (await self._measuring.survey(image)).size
@@ -406,14 +419,14 @@ class Operations:
         A move to a lost disk would never end. It is rolled back, and restarted with another disk if its operation still
         needs it.
         """
-        before = taken(partition.replicas)
-        after = taken(partition.replicas_after)
+        before = existing_replicas(partition.replicas)
+        after = existing_replicas(partition.replicas_after)
         try:
             configuration = await self._groups.configuration(partition.group, self._timeout_ms)
         except RaftmqError:
             if down := _missing_voters(image, before) or _missing_voters(image, after):
                 return (
-                    f"the partition has no quorum without node {listed(down)}: start it, or run 'raftmq cluster "
+                    f"the partition has no quorum without node {format_nodes(down)}: start it, or run 'raftmq cluster "
                     "recover' if it is lost for good"
                 )
             raise
@@ -438,7 +451,9 @@ class Operations:
             return step.waits
         self._stepped = True
         has_moved = configuration.membership.voters == frozenset(after)
-        await self._decide(lambda image: _settled(image, operation, partition, has_moved, self._clock.wall_ms()))
+        await self._decide(
+            lambda image: _move_outcome_events(image, operation, partition, has_moved, self._clock.wall_ms())
+        )
         self._outdated.pop((operation.id, partition.group), None)
         return ""
 
@@ -481,10 +496,12 @@ class Operations:
         current = image.operations.get(operation.id)
         if topic_and_partition is None or current is None or topic_and_partition[1] != partition:
             return False
-        is_shrinking = set(taken(partition.replicas_after)) < set(partition.replicas)
+        is_shrinking = set(existing_replicas(partition.replicas_after)) < set(partition.replicas)
         return not (is_shrinking and _must_roll_back(image, current, partition))
 
-    def _fence(self, operation: OperationRecord, partition: PartitionRecord, configuration: Configuration) -> Step:
+    def _fence(
+        self, operation: OperationRecord, partition: PartitionRecord, configuration: Configuration
+    ) -> MembershipStep:
         """Return the next step in rolling back a move that only removes replicas, and has not removed them yet.
 
         There is nothing to undo, but the command that removes them may be in flight. Committing the same configuration
@@ -494,10 +511,12 @@ class Operations:
             return _wait_for_commit(configuration)
         outdated = self._outdated.setdefault((operation.id, partition.group), configuration.index)
         return (
-            Step(arrived=True) if configuration.index > outdated else Step(Membership(configuration.membership.voters))
+            MembershipStep(arrived=True)
+            if configuration.index > outdated
+            else MembershipStep(Membership(configuration.membership.voters))
         )
 
-    def _unsettled(self, image: MetadataImage, operation: OperationRecord) -> str:
+    def _waiting_reason(self, image: MetadataImage, operation: OperationRecord) -> str:
         """Return what an operation that adds, drains or repairs a node still waits for, such as the node joining or
         leaving the metadata Raft group. Return "" if there is nothing.
         """
@@ -516,7 +535,7 @@ class Operations:
             # A node that has given up its vote is briefly not a member of the group. If it were removed from the
             # cluster then, it would never learn of that.
             return f"node {node} is still replicating the metadata" if is_non_member else ""
-        for other in image.running():  # the repairs of a host's processes were started together
+        for other in image.running_operations():  # the repairs of a host's processes were started together
             if other.kind is operation.kind and other.node != node and host_of(image, other.node) == node:
                 return f"operation {other.id} is in progress for process {other.node}"
         stale = {replica for replica in members.all if replica.node == node and not image.admits(replica)}
@@ -529,10 +548,12 @@ class Operations:
         wall_ms = self._clock.wall_ms()
 
         def end(image: MetadataImage) -> Sequence[Event]:
-            explain = cluster_operations.cancelled_at if is_cancelled else cluster_operations.done_at
+            explain = cluster_operations.cancellation_message if is_cancelled else cluster_operations.completion_hint
             why = reason or explain(image, operation)
-            preferences = [] if is_cancelled else self._balancing.preferences(image, operation)
-            ended = cluster_operations.ended(image, operation.id, wall_ms, is_cancelled=is_cancelled, reason=why)
+            preferences = [] if is_cancelled else self._balancing.preferred_leader_events(image, operation)
+            ended = cluster_operations.end_operation(
+                image, operation.id, wall_ms, is_cancelled=is_cancelled, reason=why
+            )
             if ended and operation.kind is OperationKind.ADD_NODE and not is_cancelled:
                 factor = self._controller.redundant_replication_factor
                 ended += replication_factor.grow_internal_topics(image, factor, wall_ms)
@@ -555,13 +576,13 @@ class DryRunOperation(OperationRecord):
     outlook: Outlook | None = None
 
 
-def _checked(operation: OperationRecord, foreseen: Outlook) -> DryRunOperation:
+def _to_dry_run(operation: OperationRecord, foreseen: Outlook) -> DryRunOperation:
     return DryRunOperation(
         **{field.name: getattr(operation, field.name) for field in fields(operation)}, outlook=foreseen
     )
 
 
-def _balanced(plan: BalancePlan, wall_ms: int) -> OperationRecord:
+def _already_balanced_result(plan: BalancePlan, wall_ms: int) -> OperationRecord:
     """Return the result of balancing a cluster in which nothing needs to move."""
     why = "the cluster is balanced"
     if plan.unmoved:
@@ -581,7 +602,7 @@ def _must_roll_back(image: MetadataImage, operation: OperationRecord, partition:
     replica. For a move that only removes replicas, the answer never changes back to False.
     """
     added = [replica for replica in partition.replicas_after if replica not in partition.replicas]
-    needed = added or taken(partition.replicas_after)
+    needed = added or existing_replicas(partition.replicas_after)
     if operation.state is OperationState.CANCELLING or not all(map(image.admits, needed)):
         return True
     nodes = filter(None, (image.nodes.get(replica.node) for replica in added))
@@ -593,10 +614,10 @@ def _missing_voters(image: MetadataImage, voters: Collection[ReplicaId]) -> list
     """Return the nodes of `voters` that are down, if the others are no majority."""
     up = {node.id for node in image.nodes.values() if not node.fenced}
     down = {voter.node for voter in voters if voter not in up}
-    return missing((voter.node for voter in voters), down.__contains__)
+    return nodes_missing_for_quorum((voter.node for voter in voters), down.__contains__)
 
 
-def _settled(
+def _move_outcome_events(
     image: MetadataImage, operation: OperationRecord, partition: PartitionRecord, has_moved: bool, wall_ms: int
 ) -> list[Event]:
     """Return the metadata events that complete or abandon a replica move. If the operation consists of this one move,
@@ -605,19 +626,21 @@ def _settled(
     topic_and_partition = image.partition(partition.group)
     if topic_and_partition is None or topic_and_partition[1] != partition:
         return []
-    end_move = cluster_operations.moved if has_moved else cluster_operations.abandoned
+    end_move = cluster_operations.complete_move if has_moved else cluster_operations.abandon_move
     decided = end_move(image, partition.group)
     if operation.kind is OperationKind.MOVE_REPLICA:
         was_late = has_moved and operation.state is OperationState.CANCELLING
         reason = "it had progressed too far to be rolled back" if was_late else ""
         if not has_moved and operation.state is OperationState.RUNNING:
             reason = "the target disk no longer belongs to the node"
-        decided += cluster_operations.ended(image, operation.id, wall_ms, is_cancelled=not has_moved, reason=reason)
+        decided += cluster_operations.end_operation(
+            image, operation.id, wall_ms, is_cancelled=not has_moved, reason=reason
+        )
     return decided
 
 
 @frozen
-class Step:
+class MembershipStep:
     """The next action in changing a Raft group's membership: propose a configuration, wait, or finish.
 
     ``target`` is the configuration to propose now, and ``arrived`` is true when no step is left. Otherwise ``waits``
@@ -630,19 +653,19 @@ class Step:
 
 
 def _name_waited_for(nodes: Sequence[NodeId]) -> str:
-    return f": waiting for node {listed(nodes)}" if nodes else ""
+    return f": waiting for node {format_nodes(nodes)}" if nodes else ""
 
 
 def _name_late(configuration: Configuration, replicas: Iterable[ReplicaId]) -> str:
     return _name_waited_for(sorted({replica.node for replica in replicas if replica not in configuration.caught_up}))
 
 
-def _wait_for_commit(configuration: Configuration) -> Step:
+def _wait_for_commit(configuration: Configuration) -> MembershipStep:
     late = _name_late(configuration, configuration.membership.all_voters)
-    return Step(waits=f"a change of the group's membership is being committed{late}")
+    return MembershipStep(waits=f"a change of the group's membership is being committed{late}")
 
 
-def next_step(configuration: Configuration, wanted: Collection[ReplicaId]) -> Step:
+def next_step(configuration: Configuration, wanted: Collection[ReplicaId]) -> MembershipStep:
     """Return the next Raft membership change that leads to a configuration with exactly the voters `wanted` and no
     learners, or what to wait for first.
     """
@@ -652,18 +675,20 @@ def next_step(configuration: Configuration, wanted: Collection[ReplicaId]) -> St
     now = configuration.membership
     newcomers = goal - now.voters
     if not newcomers <= now.learners:
-        return Step(Membership(now.voters, learners=newcomers))
+        return MembershipStep(Membership(now.voters, learners=newcomers))
     if late := sorted(newcomers - frozenset(configuration.caught_up)):
         behind = configuration.last_index - configuration.match_index.get(late[0], 0)
-        return Step(waits=f"the replica on node {late[0].node} is catching up: {behind} entries behind")
+        return MembershipStep(waits=f"the replica on node {late[0].node} is catching up: {behind} entries behind")
     if len(goal) < len(now.voters) and len(goal.intersection(configuration.caught_up)) < majority(len(goal)):
-        return Step(waits=f"too few of the replicas that stay are in sync{_name_late(configuration, goal)}")
+        return MembershipStep(waits=f"too few of the replicas that stay are in sync{_name_late(configuration, goal)}")
     if now.voters != goal or now.learners:
-        return Step(Membership(goal))
-    return Step(arrived=True)
+        return MembershipStep(Membership(goal))
+    return MembershipStep(arrived=True)
 
 
-def rollback_step(configuration: Configuration, before: Collection[ReplicaId], after: Collection[ReplicaId]) -> Step:
+def rollback_step(
+    configuration: Configuration, before: Collection[ReplicaId], after: Collection[ReplicaId]
+) -> MembershipStep:
     """Return the next membership change that reverts a replica move, from the voters `after` back to `before`.
 
     A move can be reverted only while the new replica is not a voter. Once it is, the steps lead on to `after`, and
@@ -704,19 +729,19 @@ class VoterRestorer:
                 self._looked_at = None
                 await self._controller.change()
                 continue
-            if self._controller.image is self._looked_at and not self._short and not self._led_alone():
+            if self._controller.image is self._looked_at and not self._short and not self._sole_voter_partitions():
                 await self._controller.change()
                 continue
             try:
-                await self._round()
+                await self._run_round()
             except RaftmqError as error:
                 _log.info("recovered partitions wait", reason=error.reason, detail=error.message)
 
-    async def _round(self) -> None:
+    async def _run_round(self) -> None:
         image = self._controller.image
         if image is not self._looked_at:
-            self._follow(image)
-        self._short.update(self._led_alone())
+            self._on_metadata_changed(image)
+        self._short.update(self._sole_voter_partitions())
         if not self._short:
             return
         # As in ``Operations``: after the barrier this node knows all earlier decisions, and it reads each group's
@@ -724,22 +749,28 @@ class VoterRestorer:
         await self._replicas.barrier(CONTROLLER_GROUP, CALL_TIMEOUT_MS)
         if self._controller.image is not image:
             return
-        await asyncio.gather(*(self._step(partition) for _, partition in sorted(self._short.items())[:AT_ONCE]))
+        await asyncio.gather(
+            *(self._restore_voters(partition) for _, partition in sorted(self._short.items())[:AT_ONCE])
+        )
 
-    def _led_alone(self) -> dict[GroupId, PartitionRecord]:
+    def _sole_voter_partitions(self) -> dict[GroupId, PartitionRecord]:
         """Return the recovered partitions whose leader may be their only voter. If their other replicas were damaged
         and not lost, the metadata does not show that."""
         image = self._controller.image
         notices = self._replicas.leaders.values()
-        pairs = (image.partition(notice.group) for notice in notices if len(notice.in_sync) == 1 and era(notice.term))
+        pairs = (
+            image.partition(notice.group)
+            for notice in notices
+            if len(notice.in_sync) == 1 and recovery_era(notice.term)
+        )
         partitions = (partition for _, partition in filter(None, pairs))
         return {
             partition.group: partition
             for partition in partitions
-            if partition.move is None and len(taken(partition.replicas)) > 1
+            if partition.move is None and len(existing_replicas(partition.replicas)) > 1
         }
 
-    def _follow(self, image: MetadataImage) -> None:
+    def _on_metadata_changed(self, image: MetadataImage) -> None:
         """Update, from the new metadata `image`, the set of partitions whose lost replicas have not been replaced yet.
 
         Only changed topics are examined.
@@ -750,15 +781,15 @@ class VoterRestorer:
             for partition in () if old is None else old.partitions:
                 self._vacant.pop(partition.group, None)
             for partition in () if new is None else new.partitions:
-                if partition.move is None and 0 < len(taken(partition.replicas)) < len(partition.replicas):
+                if partition.move is None and 0 < len(existing_replicas(partition.replicas)) < len(partition.replicas):
                     self._vacant[partition.group] = partition
         self._short = dict(self._vacant)
         self._looked_at = image
 
-    async def _step(self, partition: PartitionRecord) -> None:
+    async def _restore_voters(self, partition: PartitionRecord) -> None:
         try:
             configuration = await self._groups.configuration(partition.group, CALL_TIMEOUT_MS)
-            step = next_step(configuration, taken(partition.replicas))
+            step = next_step(configuration, existing_replicas(partition.replicas))
             # Fewer voters could only be the goal of outdated metadata.
             if step.target is not None and not step.target.voters < configuration.membership.voters:
                 await self._groups.change(partition.group, configuration.index, step.target, CALL_TIMEOUT_MS)

@@ -12,7 +12,7 @@ import structlog
 from raftmq.common.ids import CONTROLLER_GROUP, GroupId, LogIndex, ReplicaId
 from raftmq.core.metadata.feature_gates import COMPACTED_END
 from raftmq.core.metadata.image import MetadataImage, PartitionRecord, TopicRecord
-from raftmq.core.metadata.immutable_maps import touched
+from raftmq.core.metadata.immutable_maps import tracked_changed_keys
 from raftmq.core.metadata.streams import retention_of
 from raftmq.core.partition.message_deduplication import Window
 from raftmq.core.raft.types import Membership
@@ -48,7 +48,7 @@ def compaction(topic: TopicRecord, cluster_version: int) -> Compaction | None:
     )
 
 
-def _window(topic: TopicRecord) -> Window | None:
+def _deduplication_window(topic: TopicRecord) -> Window | None:
     """Return the deduplication window for message ids of `topic`, or None if the topic predates that setting."""
     count = topic.settings.message_id_window_count
     age_ms = topic.settings.message_id_window_ms
@@ -84,7 +84,9 @@ class ReplayProgress:
         if replica is None:
             return False
         if self._commit_at_start is None:
-            self._commit_at_start = replica.node.commit_index if replica.can_serve() else replica.node.heard_commit
+            self._commit_at_start = (
+                replica.node.commit_index if replica.can_serve() else replica.node.leader_commit_seen
+            )
         applied = replica.machine.applied_index
         term = replica.node.term_at(applied)
         is_current = (
@@ -139,12 +141,12 @@ class Reconciler:
         self._newest: MetadataImage | None = None
         self._missing: dict[GroupId, tuple[TopicRecord, PartitionRecord]] = {}
         """The partitions in `_newest` whose local replicas are still to be created, in order."""
-        self._next: asyncio.TimerHandle | None = None
+        self._batch_timer: asyncio.TimerHandle | None = None
         """The timer that creates the next batch of replicas."""
         self._new_from: GroupId | None = None
         """Groups from this number on were created after this process had a current image."""
 
-    def follow(self, image: MetadataImage) -> None:
+    def reconcile(self, image: MetadataImage) -> None:
         """Create and remove local replicas to match the metadata `image`.
 
         This is idempotent, and must be called whenever the metadata group has made progress on this node.
@@ -158,8 +160,8 @@ class Reconciler:
         pause_s = self._create_some(image)
         if not self._missing:
             self._done = image
-        elif self._next is None:
-            self._next = asyncio.get_running_loop().call_later(pause_s, self._go_on)
+        elif self._batch_timer is None:
+            self._batch_timer = asyncio.get_running_loop().call_later(pause_s, self._resume_creating)
 
     def _changed_groups(self, before: MetadataImage | None, image: MetadataImage) -> list[GroupId]:
         """Return the Raft groups whose metadata may differ between the versions `before` and `image`.
@@ -167,7 +169,7 @@ class Reconciler:
         Occasionally this is every group that this node has heard of, since it may have received a leader notice for a
         group that was already deleted.
         """
-        names = None if before is None else touched(before.topics, image.topics)
+        names = None if before is None else tracked_changed_keys(before.topics, image.topics)
         replicas = self._replicas
         if before is None or names is None or before.cluster_version != image.cluster_version:
             local_groups = (*replicas.groups, *replicas.leaders, *replicas.tombstones.groups, *self._missing)
@@ -193,7 +195,7 @@ class Reconciler:
             ):
                 topic = topic_and_partition[0]
                 compacts = compaction(topic, image.cluster_version)
-                self._maintenance.apply_to(group_id, retention(topic), _window(topic), compacts)
+                self._maintenance.apply_to(group_id, retention(topic), _deduplication_window(topic), compacts)
                 if not runs:
                     self._missing[group_id] = topic_and_partition
                 continue
@@ -223,11 +225,11 @@ class Reconciler:
             _log.info("created replicas", count=len(created), first=created[0], last=created[-1])
         return max(now() - began, min(self._replicas.heartbeats.lateness / 1000, PAUSE_MAX_S))
 
-    def _go_on(self) -> None:
+    def _resume_creating(self) -> None:
         """Resume creating replicas after a pause, using the newest metadata."""
-        self._next = None
+        self._batch_timer = None
         if self._newest is not None:
-            self.follow(self._newest)
+            self.reconcile(self._newest)
 
     def _create(self, image: MetadataImage, topic: TopicRecord, partition: PartitionRecord) -> None:
         """Create the local replica of a partition.
@@ -249,7 +251,7 @@ class Reconciler:
             kind=topic.kind,
         )
         if is_first and first_leader != me:
-            self._replicas.elections.leave_to(partition.group, first_leader)
+            self._replicas.elections.defer_to_preferred(partition.group, first_leader)
 
     def _first_leader(self, image: MetadataImage, partition: PartitionRecord) -> ReplicaId:
         """Return the replica that campaigns at once in a new partition: the preferred leader, or the next replica if

@@ -9,8 +9,8 @@ is interrupted, the remaining groups stay without a leader, and the next plan in
 **A node that is only unreachable must not be treated as lost**, or a group's log would diverge. No node can know for
 certain that a disk is lost. So an operator who confirms a plan also confirms that its disks are gone, and the plan is
 rejected while one of these disks responds or any remaining node hears from it. If such a disk comes back later, every
-node that knows of the recovery drops its frames (``refuses``) and notifies it. Its node then stops automatically, even
-if another abandoned disk has come back too.
+node that knows of the recovery drops its frames (``is_lost_disk``) and notifies it. Its node then stops automatically,
+even if another abandoned disk has come back too.
 """
 
 from __future__ import annotations
@@ -27,16 +27,16 @@ from google.protobuf.empty_pb2 import Empty
 from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.ids import CONTROLLER_GROUP, GroupId, LogIndex, NodeId, Offset, ReplicaId, StoreId, Term
 from raftmq.common.protobuf_conversion import from_message, to_fields
-from raftmq.core.metadata.cluster_operations import give_up, is_given_up
-from raftmq.core.metadata.image import taken
+from raftmq.core.metadata.cluster_operations import is_given_up, remove_lost_disks
+from raftmq.core.metadata.image import existing_replicas
 from raftmq.core.raft.forced_reconfiguration import next_era
-from raftmq.core.raft.membership import halves, majority
+from raftmq.core.raft.membership import majority, voter_sets
 from raftmq.core.raft.types import Membership
 from raftmq.core.records.raft_membership_codec import membership_from_proto, membership_to_proto
 from raftmq.errors import NoLeader, NotReady, PreconditionFailed, RaftmqError, Unimplemented
 from raftmq.internal.v1 import peer_pb2
 from raftmq.node.background_tasks import BackgroundTasks
-from raftmq.node.controller.cluster_bootstrap import Identify, ask_all, question
+from raftmq.node.controller.cluster_bootstrap import Identify, ask_all, identify_request
 from raftmq.node.controller.controller import Controller
 from raftmq.node.io_interfaces import Clock, Forward, PeerInfo
 from raftmq.node.peer_rpc_registry import PeerMethod, PeerMethods, RequestT, ResponseT
@@ -123,22 +123,22 @@ def make_plan(
     by_group: dict[GroupId, list[SurvivingReplica]] = {}
     for item in held:
         by_group.setdefault(item.group, []).append(item)
-    candidates = [_lost(replicas, nodes) for _, replicas in sorted(by_group.items())]
+    candidates = [_describe_lost_group(replicas, nodes) for _, replicas in sorted(by_group.items())]
     for group, replicas in sorted(assigned.items()):
         if group not in by_group and not set(replicas) & set(nodes):
-            candidates.append(_recreated(group, replicas, nodes, terms.get(group, Term(0))))
+            candidates.append(_recreate_group(group, replicas, nodes, terms.get(group, Term(0))))
     lost = [item for item in candidates if item is not None]
     given_up = tuple(sorted({member for group in lost for member in group.gone}))
     return QuorumRecoveryPlan(_digest(cluster_id, given_up, lost) if lost else "", given_up, tuple(lost))
 
 
-def _recreated(group: GroupId, replicas: Sequence[ReplicaId], nodes: Sequence[ReplicaId], term: Term) -> LostGroup:
+def _recreate_group(group: GroupId, replicas: Sequence[ReplicaId], nodes: Sequence[ReplicaId], term: Term) -> LostGroup:
     disk = nodes[group % len(nodes)]
     empty = SurvivingReplica(disk, group, term, Term(0), LogIndex(0), Membership(frozenset()))
-    return LostGroup(group, empty, (disk,), tuple(sorted(taken(replicas))), term, is_recreated=True)
+    return LostGroup(group, empty, (disk,), tuple(sorted(existing_replicas(replicas))), term, is_recreated=True)
 
 
-def _lost(replicas: Sequence[SurvivingReplica], nodes: Collection[ReplicaId]) -> LostGroup | None:
+def _describe_lost_group(replicas: Sequence[SurvivingReplica], nodes: Collection[ReplicaId]) -> LostGroup | None:
     """Describe a Raft group that needs recovery.
 
     Return None if it can elect a leader, or if none of its replicas is readable.
@@ -152,7 +152,7 @@ def _lost(replicas: Sequence[SurvivingReplica], nodes: Collection[ReplicaId]) ->
         return None
     if _is_majority(best.membership, {state.replica for state in readable if state.votes}):
         return None
-    gone = tuple(sorted(taken(best.membership.all - set(nodes))))
+    gone = tuple(sorted(existing_replicas(best.membership.all - set(nodes))))
     left = present | {state.replica for state in replicas if state.is_damaged and state.replica in best.membership.all}
     copies = (state for state in replicas if state.is_damaged or state.damaged_end_offset)
     damaged = sorted((state.replica.node, state.damaged_end_offset) for state in copies)
@@ -169,7 +169,7 @@ def _completeness(survivor: SurvivingReplica) -> tuple[int, int, bool, int]:
 
 
 def _is_majority(membership: Membership, present: Collection[ReplicaId]) -> bool:
-    return all(len(voters & set(present)) >= majority(len(voters)) for voters in halves(membership))
+    return all(len(voters & set(present)) >= majority(len(voters)) for voters in voter_sets(membership))
 
 
 def _digest(cluster_id: str, given_up: Sequence[ReplicaId], lost: Sequence[LostGroup]) -> str:
@@ -255,7 +255,7 @@ class Recovery:
         self._driving = asyncio.Lock()
         self._notified: dict[ReplicaId, int] = {}
         self._notifying = BackgroundTasks("notify-given-up")
-        self.peer_methods = PeerMethods.joined(
+        self.peer_methods = PeerMethods.merge(
             SURVEY.handled_by(self._handle_survey),
             STAND_BACK.handled_by(self._handle_stand_back),
             LEAD_ALONE.handled_by(self._handle_lead_alone),
@@ -303,7 +303,7 @@ class Recovery:
 
     async def _survey(self) -> ReplicaSurvey:
         addresses = {node: at for node, at in sorted(self._addresses().items()) if node != self._me.node}
-        request = question(self._controller.cluster_name, self._me)
+        request = identify_request(self._controller.cluster_name, self._me)
         answers = await ask_all(addresses, self._identify, request, IDENTIFY_WITHIN_S)
         present = [self._me]
         replaced = set[NodeId]()
@@ -315,7 +315,7 @@ class Recovery:
                     present.append(ReplicaId(node, StoreId(answer.me.store)))
                 elif not answer.cluster_id:
                     replaced.add(node)
-        surveyed = await asyncio.gather(*(self._held_by(replica) for replica in present))
+        surveyed = await asyncio.gather(*(self._survey_disk(replica) for replica in present))
         held = [replica for replicas, _ in surveyed for replica in replicas]
         registered = {node.id for node in self._controller.image.nodes.values()}
         used = {
@@ -330,7 +330,7 @@ class Recovery:
             frozenset(disk.node for disk in emptied),
         )
 
-    async def _held_by(self, disk: ReplicaId) -> tuple[list[SurvivingReplica], list[ReplicaId]]:
+    async def _survey_disk(self, disk: ReplicaId) -> tuple[list[SurvivingReplica], list[ReplicaId]]:
         try:
             answer = await self._ask(disk.node, SURVEY, Empty())
         except Unimplemented:
@@ -345,7 +345,7 @@ class Recovery:
 
     # -- execution ---------------------------------------------------------------------------------------------------
 
-    async def carry_out(self, plan_id: str) -> tuple[QuorumRecoveryPlan, ReplicaSurvey]:
+    async def execute_plan(self, plan_id: str) -> tuple[QuorumRecoveryPlan, ReplicaSurvey]:
         """Carry out the plan with this id. Raises PreconditionFailed if planning now gives a different plan."""
         async with self._driving:
             plan, survey = await self.plan()
@@ -357,12 +357,12 @@ class Recovery:
                 )
             _log.warning("recovering without a majority", given_up=[str(disk) for disk in plan.given_up])
             metadata = [group for group in plan.groups if group.group == CONTROLLER_GROUP]
-            await self._go_on(metadata)
-            await self._give_up(plan, metadata)
-            await self._go_on([group for group in plan.groups if group.group != CONTROLLER_GROUP])
+            await self._force_leaders(metadata)
+            await self._abandon_disks(plan, metadata)
+            await self._force_leaders([group for group in plan.groups if group.group != CONTROLLER_GROUP])
             return plan, survey
 
-    async def _go_on(self, groups: Collection[LostGroup]) -> None:
+    async def _force_leaders(self, groups: Collection[LostGroup]) -> None:
         """Force a new leader in each of these Raft groups, which have lost their majority. This takes two steps, and
         each step covers all the groups at once.
 
@@ -385,7 +385,7 @@ class Recovery:
         alone = {node: peer_pb2.LeadAloneRequest(groups=asked) for node, asked in sorted(leading_alone.items())}
         await asyncio.gather(*(self._ask(node, LEAD_ALONE, request) for node, request in alone.items()))
 
-    async def _give_up(self, plan: QuorumRecoveryPlan, metadata: Collection[LostGroup]) -> None:
+    async def _abandon_disks(self, plan: QuorumRecoveryPlan, metadata: Collection[LostGroup]) -> None:
         request = peer_pb2.GiveUpRequest(
             disks=to_fields(plan.given_up),
             groups=[
@@ -409,12 +409,12 @@ class Recovery:
     async def _handle_survey(self, _request: Empty, _timeout_ms: int) -> peer_pb2.SurveyReplicasResponse:
         replicas = self._replicas
         now = self._clock.tick()
-        held = [replicas.recovering.held(replica) for replica in replicas.groups.values()]
+        held = [replicas.recovering.describe_survivor(replica) for replica in replicas.groups.values()]
         heartbeats = replicas.heartbeats
         heard = [
             ReplicaId(node, heartbeats.peer(node).store)
             for node in heartbeats.nodes
-            if heartbeats.silence(node, now) < self._heard_within_ms
+            if heartbeats.silence_ms(node, now) < self._heard_within_ms
         ]
         return held_to_proto(held, heard)
 
@@ -428,7 +428,7 @@ class Recovery:
         terms = terms_from(request.groups)
         back = {group: term for group, (term, _) in terms.items()}
         await self._wait_for_replicas(back, timeout_ms)
-        await self._durably(lambda done: replicas.recovering.stand_back(back, now, done), timeout_ms)
+        await self._run_until_durable(lambda done: replicas.recovering.prepare_recovery(back, now, done), timeout_ms)
         return peer_pb2.RecoveryStepResponse()
 
     async def _handle_lead_alone(
@@ -437,7 +437,7 @@ class Recovery:
         replicas = self._replicas
         now = self._clock.tick()
         alone = terms_from(request.groups)
-        await self._durably(lambda done: replicas.recovering.lead_alone(alone, now, done), timeout_ms)
+        await self._run_until_durable(lambda done: replicas.recovering.become_sole_voter(alone, now, done), timeout_ms)
         _log.warning("leading without a majority", groups=sorted(alone))
         return peer_pb2.RecoveryStepResponse()
 
@@ -445,13 +445,13 @@ class Recovery:
         disks = _replicas_from(request.disks)
         left = {GroupId(group.group): _replicas_from(group.left) for group in request.groups}
         wall_ms = self._clock.wall_ms()
-        await self._controller.decide(lambda image: give_up(image, disks, left, wall_ms), timeout_ms)
+        await self._controller.decide(lambda image: remove_lost_disks(image, disks, left, wall_ms), timeout_ms)
         return peer_pb2.RecoveryStepResponse()
 
     async def _handle_given_up(
         self, request: peer_pb2.GivenUpRequest, _timeout_ms: int
     ) -> peer_pb2.RecoveryStepResponse:
-        self._heard_given_up(from_message(ReplicaId, request.disk))
+        self._on_disk_abandoned(from_message(ReplicaId, request.disk))
         return peer_pb2.RecoveryStepResponse()
 
     async def _wait_for_replicas(self, groups: Collection[GroupId], timeout_ms: int) -> None:
@@ -463,7 +463,7 @@ class Recovery:
                 while any(self._replicas.group(group) is None for group in groups):
                     await self._controller.change()
 
-    async def _durably(self, step: Callable[[Callable[[], None]], None], timeout_ms: int) -> None:
+    async def _run_until_durable(self, step: Callable[[Callable[[], None]], None], timeout_ms: int) -> None:
         done = asyncio.get_running_loop().create_future()
         step(lambda: None if done.done() else done.set_result(None))
         try:
@@ -474,7 +474,7 @@ class Recovery:
 
     # -- disks that come back ----------------------------------------------------------------------------------------
 
-    def refuses(self, peer: PeerInfo) -> bool:
+    def is_lost_disk(self, peer: PeerInfo) -> bool:
         """Return whether `peer` uses a disk that a quorum recovery declared lost, in which case its Raft messages are
         dropped.
 
@@ -496,7 +496,7 @@ class Recovery:
         except RaftmqError as error:
             _log.info("a disk that was given up is back, and cannot be told", disk=str(disk), reason=error.message)
 
-    def _heard_given_up(self, disk: ReplicaId) -> None:
+    def _on_disk_abandoned(self, disk: ReplicaId) -> None:
         if disk != self._me or self.trouble:
             return
         self.trouble = (

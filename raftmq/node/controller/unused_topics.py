@@ -79,16 +79,16 @@ class Readers:
         """When each topic that has the setting was used last, by the event loop's clock."""
         self.streams: dict[StreamPosition, None] = {}
 
-    def came(self, topic: str) -> None:
+    def note_reader_joined(self, topic: str) -> None:
         self.present[topic] += 1
 
-    def went(self, topic: str) -> None:
+    def note_reader_left(self, topic: str) -> None:
         self.present[topic] -= 1
         if not self.present[topic]:
             del self.present[topic]
-        self.used(topic)
+        self.note_use(topic)
 
-    def used(self, topic: str) -> None:
+    def note_use(self, topic: str) -> None:
         if topic in self.last_ms:
             self.last_ms[topic] = _now_ms()
 
@@ -96,7 +96,8 @@ class Readers:
 class UnusedTopics:
     """Finds and deletes expired topics on the controller leader, and reports idle times on every node.
 
-    Call ``follow`` for every change of the metadata, and ``progressed`` for every change of a local replica.
+    Call ``on_metadata_changed`` for every change of the metadata, and ``on_progress`` for every change of a local
+    replica.
     """
 
     def __init__(self, controller: Controller, replicas: LocalReplicas, forward: Forward, readers: Readers) -> None:
@@ -118,7 +119,7 @@ class UnusedTopics:
 
     # -- local activity ----------------------------------------------------------------------------------------------
 
-    def follow(self, before: MetadataImage, image: MetadataImage) -> None:
+    def on_metadata_changed(self, before: MetadataImage, image: MetadataImage) -> None:
         changed = differences(before.topics, image.topics)
         for old, _ in changed:
             if old is not None and old.unused_ms:
@@ -135,7 +136,7 @@ class UnusedTopics:
                 self._leased.update(filter(self._has_leases, (partition.group for partition in new.partitions)))
                 self._news.set()
 
-    def progressed(self, replica: Replica) -> None:
+    def on_progress(self, replica: Replica) -> None:
         """Record that a local replica has applied entries or changed its leader."""
         if replica.id == CONTROLLER_GROUP:
             if self._has_new_leader(replica.id):
@@ -143,7 +144,7 @@ class UnusedTopics:
                 self._news.set()
         elif replica.id in self._partitions:
             if self._has_new_leader(replica.id) or replica.id in self._leased:
-                self._readers.used(self._partitions[replica.id])
+                self._readers.note_use(self._partitions[replica.id])
             (self._leased.add if self._has_leases(replica.id) else self._leased.discard)(replica.id)
 
     def _has_new_leader(self, group_id: GroupId) -> bool:
@@ -156,7 +157,7 @@ class UnusedTopics:
             return False
         return any(queue.leases.outstanding for queue in replica.machine.queues.groups.values())
 
-    def _unused_for(self, topic: TopicRecord | None) -> int:
+    def _idle_ms(self, topic: TopicRecord | None) -> int:
         """Return for how many milliseconds `topic` has been idle, as far as this node knows."""
         if topic is None or topic.name not in self._readers.last_ms or topic.name in self._readers.present:
             return 0
@@ -170,7 +171,7 @@ class UnusedTopics:
         if len(request) % 8:
             raise InvalidArgument(f"the {UNUSED_FOR} request is malformed")
         image = self._controller.image
-        return _packed([self._unused_for(image.topic_by_id(topic_id)) for topic_id in _unpacked(request)])
+        return _pack_numbers([self._idle_ms(image.topic_by_id(topic_id)) for topic_id in _unpack_numbers(request)])
 
     # -- as the controller's leader ----------------------------------------------------------------------------------
 
@@ -178,7 +179,7 @@ class UnusedTopics:
         """Delete expired topics while this node leads the controller, until cancelled."""
         while True:
             self._news.clear()
-            due = self._due() if self._replicas.leads(CONTROLLER_GROUP) else []
+            due = self._expiry_times() if self._replicas.leads(CONTROLLER_GROUP) else []
             over = [topic for at_ms, topic in due if at_ms <= _now_ms()][:AT_ONCE]
             if over:
                 try:
@@ -192,7 +193,7 @@ class UnusedTopics:
                         await self._news.wait()
             await asyncio.sleep(PAUSE_MS / 1000)
 
-    def _due(self) -> list[tuple[int, TopicRecord]]:
+    def _expiry_times(self) -> list[tuple[int, TopicRecord]]:
         """Return each topic that has `unused_ms` set, with the earliest time at which it can expire."""
         topics = self._controller.image.topics
         return [
@@ -206,7 +207,7 @@ class UnusedTopics:
         Raises RaftmqError."""
         nodes = sorted(self._controller.image.nodes.values(), key=lambda node: node.id)
         asked_ms = _now_ms()
-        request = _packed([topic.topic_id for topic in topics])
+        request = _pack_numbers([topic.topic_id for topic in topics])
         live_nodes = [node.id.node for node in nodes if not node.fenced]
         answers = await asyncio.gather(*(self._ask(node, request) for node in live_nodes))
         down_ms = [self._controller.node_silence_ms(node.id.node) for node in nodes if node.fenced]
@@ -224,7 +225,7 @@ class UnusedTopics:
 
         def delete(image: MetadataImage) -> list[Event]:
             unchanged = (topic for topic in unused if image.topics.get(topic.name) is topic)
-            deleted[:] = [topic for topic in unchanged if self._unused_for(topic) >= _span_ms(topic)]
+            deleted[:] = [topic for topic in unchanged if self._idle_ms(topic) >= _span_ms(topic)]
             return [TopicDeleted(topic.topic_id) for topic in deleted]
 
         if unused:
@@ -234,17 +235,17 @@ class UnusedTopics:
 
     async def _ask(self, node: NodeId, request: bytes) -> Sequence[int]:
         if node == self._controller.node_id:
-            return _unpacked(await self.handle(request, WITHIN_MS))
-        return _unpacked(await self._forward(node, UNUSED_FOR, request, WITHIN_MS))
+            return _unpack_numbers(await self.handle(request, WITHIN_MS))
+        return _unpack_numbers(await self._forward(node, UNUSED_FOR, request, WITHIN_MS))
 
 
 def _span_ms(topic: TopicRecord) -> int:
     return max(topic.unused_ms, LEAST_MS)
 
 
-def _packed(numbers: Sequence[int]) -> bytes:
+def _pack_numbers(numbers: Sequence[int]) -> bytes:
     return struct.pack(f">{len(numbers)}Q", *numbers)
 
 
-def _unpacked(data: bytes) -> Sequence[int]:
+def _unpack_numbers(data: bytes) -> Sequence[int]:
     return struct.unpack(f">{len(data) // 8}Q", data)

@@ -1,6 +1,6 @@
 """Polls all group coordinators for committed offsets, so that local partitions know how far they have been consumed.
 
-    GroupPositions.look ──> leader of each partition of __groups ──> lowest committed offset of each partition
+    GroupPositions.poll_offsets ──> leader of each partition of __groups ──> lowest committed offset of each partition
           └──> ConsumedPositions.update, once every coordinator has responded at least once
 
 Before it polls, a leader announces what it may remove (``ConsumedPositions.announce``). If this node knows no __groups
@@ -26,7 +26,7 @@ from raftmq.common.gathering import gather_results
 from raftmq.common.ids import GroupId, Tick
 from raftmq.common.protobuf_conversion import from_message, to_fields
 from raftmq.core.consumer_groups.commands import key_from_proto, key_to_proto
-from raftmq.core.consumer_groups.retention_offsets import NOBODY, Consumers, consumers_of, joined
+from raftmq.core.consumer_groups.retention_offsets import NOBODY, Consumers, consumers_of, merge_progress
 from raftmq.core.consumer_groups.state_machine import GroupsMachine
 from raftmq.core.consumer_groups.types import TopicPartition
 from raftmq.core.metadata.image import MetadataImage
@@ -98,11 +98,11 @@ class GroupPositions:
         while True:
             await next_turn(INTERVAL_S)
             try:
-                await self.look()
+                await self.poll_offsets()
             except RaftmqError as error:
                 _log.info("committed offsets are not known", reason=error.reason, detail=error.message)
 
-    async def look(self) -> None:
+    async def poll_offsets(self) -> None:
         """Poll the group coordinators once for committed offsets. Raises RaftmqError if a coordinator does
         not respond.
         """
@@ -111,7 +111,7 @@ class GroupPositions:
         image = self._metadata.image
         as_of = self._clock.tick()
         if self._wanted_of[0] is not image:
-            self._wanted_of = image, self._wanted(image)
+            self._wanted_of = image, self._partitions_to_poll(image)
         wanted = self._wanted_of[1]
         starts = self._consumed.announce(wanted.values(), as_of)
         groups = image.topics.get(GROUPS_TOPIC)
@@ -144,7 +144,7 @@ class GroupPositions:
         answers = [self._answers[at] for at in coordinators if at in self._answers]
         if len(answers) == len(coordinators):
             consumers = {
-                at: reduce(joined, [answer.consumers.get(key, NOBODY) for answer in answers])
+                at: reduce(merge_progress, [answer.consumers.get(key, NOBODY) for answer in answers])
                 for key, at in wanted.items()
                 if all(key in answer.asked for answer in answers)
             }
@@ -153,7 +153,7 @@ class GroupPositions:
         if failed:
             raise failed[0]
 
-    def _wanted(self, image: MetadataImage) -> dict[TopicPartition, GroupId]:
+    def _partitions_to_poll(self, image: MetadataImage) -> dict[TopicPartition, GroupId]:
         """Return the partitions on this node that need consumer groups' committed offsets, either to enforce a backlog
         limit or to delete records that all groups have consumed.
         """
@@ -190,7 +190,7 @@ class GroupPositions:
         replica = self._replicas.group(at)
         if replica is None or not isinstance(replica.machine, GroupsMachine):
             raise NotLeader(f"this node is not the group coordinator for Raft group {at}")
-        machine = await self._coordinator.confirmed(at, timeout_ms)
+        machine = await self._coordinator.linearizable_state(at, timeout_ms)
         self._coordinator.expect_followed(at, asked.topic_ids)
         wanted = set(asked.topic_ids)
         topics = self._metadata.image.topics.values()

@@ -118,11 +118,11 @@ class Coordinator:
 
     def machine(self, at: GroupId) -> GroupsMachine:
         """Return the consumer group state machine of the Raft group `at`. Raises NotLeader or NoLeader."""
-        machine = self.proposals.led(at).machine
+        machine = self.proposals.require_leader(at).machine
         assert isinstance(machine, GroupsMachine), f"Raft group {at} is not a consumer group coordinator"
         return machine
 
-    async def confirmed(self, at: GroupId, timeout_ms: int) -> GroupsMachine:
+    async def linearizable_state(self, at: GroupId, timeout_ms: int) -> GroupsMachine:
         """Return the consumer group state machine of the Raft group `at`, after a read barrier that makes the read
         linearizable.
         """
@@ -138,12 +138,12 @@ class Coordinator:
 
     def led_groups(self) -> list[ConsumerGroup]:
         """Return the consumer groups that this node coordinates, sorted by name."""
-        groups = (group for at in self._led() for group in self.machine(at).groups.values())
+        groups = (group for at in self._led_groups() for group in self.machine(at).groups.values())
         return sorted(groups, key=lambda group: group.name)
 
     def silence_ms(self, at: GroupId, name: str, member_id: str) -> int:
         """Return the milliseconds since the member's last heartbeat, or since this coordinator took over."""
-        return self._session(at).silence(name, member_id, self._clock.tick())
+        return self._session(at).silence_ms(name, member_id, self._clock.tick())
 
     # -- changes ---------------------------------------------------------------------------------------------------
 
@@ -184,7 +184,7 @@ class Coordinator:
         if heartbeat.leave:
             await self.change(at, name, commands.Leave(member_id), timeout_ms)
             return HeartbeatResult(0, (), {}, heartbeat.member.session_timeout_ms, True)
-        change = self._wanted(at, name, heartbeat)
+        change = self._heartbeat_command(at, name, heartbeat)
         if isinstance(change, commands.Join):
             for other, begun in self._added_partitions(at):
                 if other == name:
@@ -194,7 +194,7 @@ class Coordinator:
         member = self._member(at, name, heartbeat)
         deadline = asyncio.get_running_loop().time() + min(wait_ms, member.session_timeout_ms // 3) / 1000
         self._expect_trusted(at, name, member_id)
-        self._session(at).heard(name, member_id, member.session_timeout_ms, self._clock.tick(), current_user())
+        self._session(at).note_heartbeat(name, member_id, member.session_timeout_ms, self._clock.tick(), current_user())
         while True:
             result = self._result(at, name, heartbeat)
             self._expect_trusted(at, name, member_id)
@@ -204,7 +204,7 @@ class Coordinator:
                 return result
             await self._wait(at, name, left_s)
 
-    def _wanted(self, at: GroupId, name: str, heartbeat: MemberHeartbeat) -> Change | None:
+    def _heartbeat_command(self, at: GroupId, name: str, heartbeat: MemberHeartbeat) -> Change | None:
         """Return the command to replicate in response to a member's heartbeat (a join, a new subscription or a
         confirmed revocation), or None if the heartbeat changes nothing.
         """
@@ -212,8 +212,10 @@ class Coordinator:
         member = heartbeat.member
         if heartbeat.epoch == 0:
             if heartbeat.assignor and self._image().cluster_version >= ASSIGNOR_VOTES:
-                return commands.Join(replace(member, vote=heartbeat.assignor), None, self._facts(member.topics, group))
-            return commands.Join(member, heartbeat.assignor, self._facts(member.topics, group))
+                return commands.Join(
+                    replace(member, vote=heartbeat.assignor), None, self._topic_metadata(member.topics, group)
+                )
+            return commands.Join(member, heartbeat.assignor, self._topic_metadata(member.topics, group))
         existing_member = self._member(at, name, heartbeat)
         assert group is not None
         if heartbeat.epoch > group.epoch:
@@ -223,11 +225,11 @@ class Coordinator:
             )
         if member.topics and tuple(sorted(set(member.topics))) != existing_member.topics:
             return commands.Join(
-                replace(existing_member, topics=member.topics), None, self._facts(member.topics, group)
+                replace(existing_member, topics=member.topics), None, self._topic_metadata(member.topics, group)
             )
         given_up = tuple(
             key
-            for key in group.revoking(existing_member.member_id)
+            for key in group.partitions_to_revoke(existing_member.member_id)
             if key not in heartbeat.owned and group.owners[key].revoked <= heartbeat.epoch
         )
         return commands.ConfirmRevocation(existing_member.member_id, heartbeat.epoch, given_up) if given_up else None
@@ -249,7 +251,7 @@ class Coordinator:
     def _result(self, at: GroupId, name: str, heartbeat: MemberHeartbeat) -> HeartbeatResult:
         member = self._member(at, name, heartbeat)
         group = self.machine(at).groups[name]
-        assigned = group.assigned(member.member_id)
+        assigned = group.assigned_partitions(member.member_id)
         names = {topic.topic_id: topic.name for topic in group.facts.values()}
         is_settled = group.is_settled(member.member_id)
         return HeartbeatResult(group.epoch, assigned, names, member.session_timeout_ms, is_settled)
@@ -286,7 +288,7 @@ class Coordinator:
         This is idempotent, and harmless for a group that no longer exists. Raises the errors of ``Proposals.change`` if
         the change cannot be replicated.
         """
-        self._enlistments_of(at).void(end.producer_id)
+        self._enlistments_of(at).invalidate(end.producer_id)
         change = commands.EndTransaction(end.producer_id, end.epoch, end.commit, end.is_new_epoch, end.number)
         await asyncio.gather(*(self.proposals.change(at, name, change, timeout_ms) for name in groups))
 
@@ -296,11 +298,11 @@ class Coordinator:
 
         Those of earlier terms are invalidated. Raises NotLeader or NoLeader.
         """
-        term = self.proposals.led(at).node.term
+        term = self.proposals.require_leader(at).node.term
         known_term, enlistments = self._enlistments.get(at, (term, None))
         if enlistments is None or known_term != term:
             if enlistments is not None:
-                enlistments.void_all()
+                enlistments.invalidate_all()
             enlistments = Enlistments()
             self._enlistments[at] = term, enlistments
         return enlistments
@@ -326,21 +328,21 @@ class Coordinator:
         try:
             while True:
                 await next_turn(INTERVAL_S)
-                self.look()
+                self.run_maintenance()
                 if not (self._sessions or self._changes or self._tending):
-                    await self._replicas.until_coordinating(GroupsMachine)
+                    await self._replicas.wait_until_coordinating(GroupsMachine)
         finally:
             for task in self._tending.values():
                 task.cancel()
 
-    def look(self) -> None:
+    def run_maintenance(self) -> None:
         """Run periodic maintenance: expire members, apply topic changes, and wake callers whose consumer group has a
         new coordinator.
 
         Each Raft group gets its own task, so that one without a quorum does not delay the others.
         """
         now = self._clock.tick()
-        led = self._led()
+        led = self._led_groups()
         for at in self._sessions.keys() - set(led):
             del self._sessions[at]
             self._checked.pop(at, None)
@@ -353,17 +355,17 @@ class Coordinator:
                 del self._tending[at]
                 task.result()
         for at in led:
-            if at not in self._tending and self.machine(at).groups and (due := self._due(at, now)):
-                self._tending[at] = asyncio.create_task(self._tend(at, due), name=f"tend-groups-{at}")
+            if at not in self._tending and self.machine(at).groups and (due := self._due_commands(at, now)):
+                self._tending[at] = asyncio.create_task(self._propose_due(at, due), name=f"tend-groups-{at}")
 
-    def _due(self, at: GroupId, now: Tick) -> list[tuple[str, Change]]:
+    def _due_commands(self, at: GroupId, now: Tick) -> list[tuple[str, Change]]:
         due: list[tuple[str, Change]] = []
-        for name, member_id, why in self._session(at).lapsed(now, self._scheduler.extension_s):
+        for name, member_id, why in self._session(at).expired_members(now, self._scheduler.extension_s):
             _log.info("group member expired", group=name, member=member_id, reason=why)
             due.append((name, commands.Expire(member_id, why)))
-        return due + self._changed_topics(at) + self._added_partitions(at) + self._resting(at, now)
+        return due + self._changed_topics(at) + self._added_partitions(at) + self._empty_group_commands(at, now)
 
-    async def _tend(self, at: GroupId, due: list[tuple[str, Change]]) -> None:
+    async def _propose_due(self, at: GroupId, due: list[tuple[str, Change]]) -> None:
         """Propose the maintenance commands in `due`. Commands that are rejected or time out are retried later."""
         sessions = self._sessions.get(at)
         changes = (self.change(at, name, change, COMMAND_TIMEOUT_MS) for name, change in due)
@@ -371,15 +373,15 @@ class Coordinator:
         for (name, change), answer in zip(due, answers, strict=True):
             is_decided = not isinstance(answer, RaftmqError) or isinstance(answer, UnknownMember | UnknownGroup)
             if sessions is not None and isinstance(change, commands.Expire) and is_decided:
-                sessions.decided(name, change.member_id)
+                sessions.finish_expiry(name, change.member_id)
 
-    def _led(self) -> list[GroupId]:
-        led = self._replicas.coordinated.items()
+    def _led_groups(self) -> list[GroupId]:
+        led = self._replicas.led_internal_groups.items()
         return sorted(at for at, replica in led if isinstance(replica.machine, GroupsMachine) and replica.can_serve())
 
     def _session(self, at: GroupId) -> Sessions:
         """Return the member sessions of the current Raft term. All sessions restart when the term changes."""
-        group = self.proposals.led(at)
+        group = self.proposals.require_leader(at)
         sessions = self._sessions.get(at)
         if sessions is None or sessions.term != group.node.term:
             sessions = self._sessions[at] = Sessions(
@@ -387,7 +389,7 @@ class Coordinator:
             )
         return sessions
 
-    def _resting(self, at: GroupId, now: Tick) -> list[tuple[str, Change]]:
+    def _empty_group_commands(self, at: GroupId, now: Tick) -> list[tuple[str, Change]]:
         """Return the commands that mark consumer groups without members as empty, and that expire them after the
         retention time.
 
@@ -399,7 +401,7 @@ class Coordinator:
         self._next_rest[at] = Tick(now + REST_LOOK_MS)
         machine = self.machine(at)
         retention = self._offsets_retention_ms
-        log_tick = self.proposals.led(at).stamp(now, self._clock.wall_ms()).log_tick
+        log_tick = self.proposals.require_leader(at).stamp(now, self._clock.wall_ms()).log_tick
         due: list[tuple[str, Change]] = []
         for name, group in sorted(machine.groups.items()):
             if group.members or group.classic is not None or group.pending or not retention:
@@ -442,7 +444,9 @@ class Coordinator:
             return []
         changes: list[tuple[str, Change]] = []
         for name, group in sorted(machine.groups.items()):
-            facts = self._facts(sorted({topic for member in group.members.values() for topic in member.topics}), group)
+            facts = self._topic_metadata(
+                sorted({topic for member in group.members.values() for topic in member.topics}), group
+            )
             topic_ids = {key.topic_id for key in (*group.offsets, *group.owners, *group.pending)}
             deleted = tuple(
                 sorted(
@@ -457,7 +461,7 @@ class Coordinator:
             self._checked[at] = (image, epochs)
         return changes
 
-    def _facts(self, names: Iterable[str], group: ConsumerGroup | None) -> tuple[TopicMetadata, ...]:
+    def _topic_metadata(self, names: Iterable[str], group: ConsumerGroup | None) -> tuple[TopicMetadata, ...]:
         """Return the metadata of the existing topics among `names`. If the consumer group has newer metadata for a
         topic than this node, stored by the previous coordinator, that version is used.
         """
@@ -469,7 +473,7 @@ class Coordinator:
             if name in previous_facts and _is_newer(previous_facts[name], topic, image):
                 facts.append(previous_facts[name])
             elif topic is not None and topic.kind is TopicKind.RECORDS:
-                facts.append(_facts_of(topic, image))
+                facts.append(_to_topic_metadata(topic, image))
         return tuple(facts)
 
 
@@ -482,7 +486,7 @@ def _is_newer(metadata: TopicMetadata, topic: TopicRecord | None, image: Metadat
     return not image.has_heard_of(metadata.topic_id)
 
 
-def _facts_of(topic: TopicRecord, image: MetadataImage) -> TopicMetadata:
+def _to_topic_metadata(topic: TopicRecord, image: MetadataImage) -> TopicMetadata:
     racks = tuple(
         frozenset(
             image.nodes[replica.node].rack

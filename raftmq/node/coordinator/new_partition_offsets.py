@@ -34,7 +34,7 @@ def begin_added(groups: Iterable[ConsumerGroup], image: MetadataImage) -> list[t
             continue
         read = map(image.topic_by_id, sorted({key.topic_id for key in group.offsets}))
         grown = [topic for topic in read if topic and any(partition.added_ms for partition in topic.partitions[-1:])]
-        added = tuple((key, Position(0)) for topic in grown for key in _added(group, topic))
+        added = tuple((key, Position(0)) for topic in grown for key in _partitions_without_offset(group, topic))
         if added:
             classic = group.classic
             member, generation = ("", 0) if classic is None else (min(classic.member_ids), classic.generation)
@@ -42,7 +42,7 @@ def begin_added(groups: Iterable[ConsumerGroup], image: MetadataImage) -> list[t
     return changes
 
 
-def _added(group: ConsumerGroup, topic: TopicRecord) -> list[TopicPartition]:
+def _partitions_without_offset(group: ConsumerGroup, topic: TopicRecord) -> list[TopicPartition]:
     """Return the newly added partitions of `topic` that need an initial offset: `group` has none there, but has one in
     every older partition.
 

@@ -49,7 +49,7 @@ class Proposals(Generic[ChangeT, ResultT]):
         """The number of entries proposed so far. `changes` counts the changes in them."""
         self.changes = 0
 
-    def led(self, at: GroupId) -> Replica:
+    def require_leader(self, at: GroupId) -> Replica:
         """Return this node's replica of the Raft group `at`, which must be the leader.
 
         Raises NotLeader if it is not, and NoLeader until it has applied the first entry of its term.
@@ -67,7 +67,7 @@ class Proposals(Generic[ChangeT, ResultT]):
         Raises the error with which the state machine rejects the change, NotLeader or NoLeader. The outcome is unknown
         after DeadlineExceeded or LeadershipLost.
         """
-        self.led(at)
+        self.require_leader(at)
         loop = asyncio.get_running_loop()
         size = len(self._encode([(name, change)])[1])
         waiting = _PendingProposal[ChangeT, ResultT](name, change, size, loop.create_future())
@@ -102,7 +102,7 @@ class Proposals(Generic[ChangeT, ResultT]):
 
     async def _commit(self, at: GroupId, part: list[_PendingProposal[ChangeT, ResultT]]) -> None:
         try:
-            group = self.led(at)
+            group = self.require_leader(at)
             stamp = group.stamp(self._clock.tick(), self._clock.wall_ms())
             version, body = self._encode([(waiting.name, waiting.change) for waiting in part])
             self.entries += 1

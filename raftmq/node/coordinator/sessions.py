@@ -43,19 +43,19 @@ class Sessions:
     def __init__(self, term: Term, machine: GroupsMachine, now: Tick, grace_ms: int = GRACE_MS) -> None:
         self.term = term
         self._machine = machine
-        self._of: dict[tuple[str, str], _Session] = {}
+        self._by_member: dict[tuple[str, str], _Session] = {}
         self._expiring: dict[tuple[str, str], str] = {}
         """The members that are expiring, each with the reason."""
         self._calm: tuple[LogIndex, Tick] | None = None
         """No session ends before this tick while the applied index stays at this value. Heartbeats can only extend
         sessions."""
         for name, member_id, timeout_ms in self._members():
-            self._of[name, member_id] = _Session(now, Tick(now + timeout_ms + grace_ms))
+            self._by_member[name, member_id] = _Session(now, Tick(now + timeout_ms + grace_ms))
 
-    def heard(self, name: str, member_id: str, timeout_ms: int, now: Tick, user: str = "") -> None:
-        session = self._of.get((name, member_id))
+    def note_heartbeat(self, name: str, member_id: str, timeout_ms: int, now: Tick, user: str = "") -> None:
+        session = self._by_member.get((name, member_id))
         if session is None:
-            self._of[name, member_id] = _Session(now, Tick(now + timeout_ms), user)
+            self._by_member[name, member_id] = _Session(now, Tick(now + timeout_ms), user)
         else:
             session.heard = now
             session.deadline = Tick(max(session.deadline, now + timeout_ms))
@@ -67,21 +67,21 @@ class Sessions:
         """
         return (name, member_id) in self._expiring
 
-    def decided(self, name: str, member_id: str) -> None:
+    def finish_expiry(self, name: str, member_id: str) -> None:
         """Forget a member whose expiry was committed, or was rejected because a member with this id has since
         joined."""
         self._expiring.pop((name, member_id), None)
-        self._of.pop((name, member_id), None)
+        self._by_member.pop((name, member_id), None)
         self._calm = None
 
-    def silence(self, name: str, member_id: str, now: Tick) -> int:
+    def silence_ms(self, name: str, member_id: str, now: Tick) -> int:
         """Return the milliseconds since the member's last heartbeat, or since this coordinator took over."""
-        session = self._of.get((name, member_id))
+        session = self._by_member.get((name, member_id))
         return 0 if session is None else now - session.heard
 
-    def lapsed(self, now: Tick, extension: Extension = lambda *_: 0.0) -> list[tuple[str, str, str]]:
-        """Return (consumer group, member id, reason) for each member to expire. A member is listed until ``decided`` is
-        called.
+    def expired_members(self, now: Tick, extension: Extension = lambda *_: 0.0) -> list[tuple[str, str, str]]:
+        """Return (consumer group, member id, reason) for each member to expire. A member is listed until
+        ``finish_expiry`` is called.
         """
         applied = self._machine.applied_index
         if self._calm is not None and self._calm[0] == applied and now < self._calm[1]:
@@ -93,9 +93,9 @@ class Sessions:
         for name, member_id, timeout_ms in self._members():
             key = (name, member_id)
             present.add(key)
-            session = self._of.setdefault(key, _Session(now, Tick(now + timeout_ms)))
+            session = self._by_member.setdefault(key, _Session(now, Tick(now + timeout_ms)))
             group = self._machine.groups[name]
-            if not group.revoking(member_id):
+            if not group.partitions_to_revoke(member_id):
                 session.revoking_since = None
             elif session.revoking_since is None:
                 session.revoking_since = now
@@ -108,8 +108,8 @@ class Sessions:
             if session.is_overdue(session.heard, session.deadline, now, extension):
                 expiring.setdefault(key, f"sent no heartbeat for {now - session.heard} ms")
                 lapsed_members.append((name, member_id, expiring[key]))
-        for gone in self._of.keys() - present:
-            del self._of[gone]
+        for gone in self._by_member.keys() - present:
+            del self._by_member[gone]
         self._expiring = {key: why for key, why in expiring.items() if key in present}
         self._calm = applied, Tick(min(ends, default=_NEVER))
         return lapsed_members

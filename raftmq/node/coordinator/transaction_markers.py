@@ -74,7 +74,7 @@ class TransactionEnds:
         """Return whether the cluster version allows the coordinator to number its commit and abort decisions."""
         return self._metadata.image.cluster_version >= feature_gates.NUMBERED_ENDS
 
-    async def tell(
+    async def send_markers(
         self, end: End, coordinator: Term, partitions: Iterable[TopicPartition], groups: Iterable[str]
     ) -> None:
         """Send a commit or abort decision to all participants, and wait until they have applied it.
@@ -93,11 +93,13 @@ class TransactionEnds:
                 number=end.number,
             )
 
-        telling = [self._tell(message(), partial(self._partition, key)) for key in sorted(partitions)]
-        telling += [self._tell(message([name]), partial(self._coordinator_of, name)) for name in sorted(groups)]
+        telling = [self._send_with_retries(message(), partial(self._partition, key)) for key in sorted(partitions)]
+        telling += [
+            self._send_with_retries(message([name]), partial(self._coordinator_of, name)) for name in sorted(groups)
+        ]
         await asyncio.gather(*telling)
 
-    async def _tell(self, message: transactions_pb2.TransactionEnd, find: Find) -> None:
+    async def _send_with_retries(self, message: transactions_pb2.TransactionEnd, find: Find) -> None:
         pause_s = PAUSE_MIN_S
         while await self._try(message, find):
             await asyncio.sleep(pause_s)

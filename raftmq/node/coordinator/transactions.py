@@ -2,7 +2,7 @@
 (participants) of each transaction, and logs the commit or abort and delivers it to all of them.
 
     begin, enlist, end ──> Proposals ──> log ──applied──> response
-                                            └─ decided ──> TransactionEnds.tell, with retries ──> Finish
+                                            └─ decided ──> TransactionEnds.send_markers, with retries ──> Finish
 
 An ``end`` call returns once the decision is committed. The next transaction of the same producer starts when all
 participants have applied the previous commit or abort, and its first ``enlist`` waits for that. After a failover, the
@@ -31,7 +31,7 @@ from raftmq.core.transactions.commands import Change
 from raftmq.core.transactions.state_machine import TransactionsMachine
 from raftmq.core.transactions.transaction import EPOCH_MAX, End, State, Transaction, expect_user
 from raftmq.errors import NotReady, RaftmqError, UnknownTransaction
-from raftmq.node.background_tasks import supervised
+from raftmq.node.background_tasks import start_supervised
 from raftmq.node.coordinator.proposal_batching import COMMAND_TIMEOUT_MS, Proposals
 from raftmq.node.coordinator.transaction_markers import TransactionEnds
 from raftmq.node.io_interfaces import Clock
@@ -86,11 +86,11 @@ class TransactionCoordinator:
 
     def machine(self, at: GroupId) -> TransactionsMachine:
         """Return the transaction state machine of the Raft group `at`."""
-        machine = self._proposals.led(at).machine
+        machine = self._proposals.require_leader(at).machine
         assert isinstance(machine, TransactionsMachine), f"Raft group {at} is not a transaction coordinator"
         return machine
 
-    async def confirmed(self, at: GroupId, timeout_ms: int) -> TransactionsMachine:
+    async def linearizable_state(self, at: GroupId, timeout_ms: int) -> TransactionsMachine:
         """Return the transaction state machine of the Raft group `at`, after a read barrier that makes the read
         linearizable.
         """
@@ -101,7 +101,7 @@ class TransactionCoordinator:
         """Return the log time of the Raft group `at` in milliseconds. Log time is a replicated clock that advances only
         while the group has a leader.
         """
-        return self._proposals.led(at).stamp(self._clock.tick(), self._clock.wall_ms()).log_tick
+        return self._proposals.require_leader(at).stamp(self._clock.tick(), self._clock.wall_ms()).log_tick
 
     # -- calls -----------------------------------------------------------------------------------------------------
 
@@ -119,9 +119,11 @@ class TransactionCoordinator:
             and transaction.state is State.OPEN
             and (expected is None or transaction.is_of(*expected))
         ):
-            await self._change(at, name, commands.Abort(await self._spare(transaction), *(expected or ())), timeout_ms)
+            await self._change(
+                at, name, commands.Abort(await self._allocate_spare_id(transaction), *(expected or ())), timeout_ms
+            )
         await self._wait_for_participants(at, name, timeout_ms)
-        spare = await new_id() if transaction is None else await self._spare(transaction)
+        spare = await new_id() if transaction is None else await self._allocate_spare_id(transaction)
         producer_id, epoch = expected or (0, 0)
         taken = await self._change(at, name, commands.TakeOver(limit_ms, spare, producer_id, epoch), timeout_ms)
         assert taken is not None, "an id that was just taken over is there"
@@ -139,12 +141,12 @@ class TransactionCoordinator:
         """Add partitions and consumer groups to the producer's transaction, and open one if none is open. Raises
         FencedProducer or NotReady.
         """
-        transaction = await self._known(at, name, timeout_ms)
+        transaction = await self._require_transaction(at, name, timeout_ms)
         if not transaction.is_of(*producer):
             # A leader that was deposed without knowing it may not have heard of the current producer.
-            expect_user(await self._confirmed(at, name, timeout_ms), *producer)
+            expect_user(await self._linearizable_transaction(at, name, timeout_ms), *producer)
         await self._wait_for_participants(at, name, timeout_ms)
-        if not _has(await self._known(at, name, timeout_ms), producer, partitions, groups):
+        if not _has(await self._require_transaction(at, name, timeout_ms), producer, partitions, groups):
             change = commands.Enlist(*producer, tuple(partitions), tuple(groups))
             await self._change(at, name, change, timeout_ms)
 
@@ -161,7 +163,7 @@ class TransactionCoordinator:
 
         This uses a read barrier, because nothing else shows that a transaction that keeps its epoch has ended.
         """
-        transaction = await self._confirmed(at, name, timeout_ms)
+        transaction = await self._linearizable_transaction(at, name, timeout_ms)
         expect_user(transaction, *producer)
         if not _has(transaction, producer, partitions, groups):
             raise NotReady(
@@ -182,10 +184,14 @@ class TransactionCoordinator:
     ) -> Transaction:
         """Commit or abort the open transaction. Raises FencedProducer, TransactionAborted, PreconditionFailed, and
         NotReady if the previous transaction takes too long to end."""
-        transaction = await self._known(at, name, timeout_ms)
+        transaction = await self._require_transaction(at, name, timeout_ms)
         if transaction.ended is not None and transaction.is_of(*producer) and not transaction.ended.is_of(*producer):
             await self._wait_for_participants(at, name, timeout_ms)
-        spare = ProducerId(0) if keep_epoch else await self._spare(await self._known(at, name, timeout_ms))
+        spare = (
+            ProducerId(0)
+            if keep_epoch
+            else await self._allocate_spare_id(await self._require_transaction(at, name, timeout_ms))
+        )
         change = commands.End(*producer, commit, spare, keep_epoch, keep_epoch and self._ends.may_be_numbered())
         ended = await self._change(at, name, change, timeout_ms)
         assert ended is not None, "an id whose transaction ends is there"
@@ -193,27 +199,27 @@ class TransactionCoordinator:
 
     async def abort(self, at: GroupId, name: str, timeout_ms: int) -> bool:
         """Abort the open transaction and fence its producer. Return whether one was open."""
-        transaction = await self._confirmed(at, name, timeout_ms)
+        transaction = await self._linearizable_transaction(at, name, timeout_ms)
         if transaction.state is not State.OPEN:
             return False
-        change = commands.Abort(await self._spare(transaction), transaction.producer_id, transaction.epoch)
+        change = commands.Abort(await self._allocate_spare_id(transaction), transaction.producer_id, transaction.epoch)
         await self._change(at, name, change, timeout_ms)
         return True
 
-    async def _known(self, at: GroupId, name: str, timeout_ms: int) -> Transaction:
+    async def _require_transaction(self, at: GroupId, name: str, timeout_ms: int) -> Transaction:
         """Return the locally applied state of a transactional id. Raises UnknownTransaction only after a read
         barrier.
         """
-        return self.machine(at).transactions.get(name) or await self._confirmed(at, name, timeout_ms)
+        return self.machine(at).transactions.get(name) or await self._linearizable_transaction(at, name, timeout_ms)
 
-    async def _confirmed(self, at: GroupId, name: str, timeout_ms: int) -> Transaction:
+    async def _linearizable_transaction(self, at: GroupId, name: str, timeout_ms: int) -> Transaction:
         """Return the state of a transactional id after a read barrier. Raises UnknownTransaction."""
-        transaction = (await self.confirmed(at, timeout_ms)).transactions.get(name)
+        transaction = (await self.linearizable_state(at, timeout_ms)).transactions.get(name)
         if transaction is None:
             raise UnknownTransaction(f"there is no transactional id {name}", field="transaction.id")
         return transaction
 
-    async def _spare(self, transaction: Transaction) -> ProducerId:
+    async def _allocate_spare_id(self, transaction: Transaction) -> ProducerId:
         """Allocate a replacement producer id, owned by the same user, if the current one is close to its maximum epoch.
         Otherwise return 0.
         """
@@ -224,7 +230,7 @@ class TransactionCoordinator:
     async def _change(self, at: GroupId, name: str, change: Change, timeout_ms: int) -> Transaction | None:
         after = await self._proposals.change(at, name, change, timeout_ms)
         if after is not None and after.state.is_ending:
-            self._tell(at, name, after)
+            self._start_sending_markers(at, name, after)
         return after
 
     # -- commits and aborts ----------------------------------------------------------------------------------------
@@ -236,13 +242,13 @@ class TransactionCoordinator:
             return
         try:
             async with asyncio.timeout(timeout_ms / 1000):
-                await self._tell(at, name, transaction).is_over.wait()
+                await self._start_sending_markers(at, name, transaction).is_over.wait()
         except TimeoutError:
             raise NotReady(
                 "the previous transaction has not yet ended on all its participants", retry_after_ms=100
             ) from None
 
-    def _tell(self, at: GroupId, name: str, transaction: Transaction) -> _EndNotification:
+    def _start_sending_markers(self, at: GroupId, name: str, transaction: Transaction) -> _EndNotification:
         """Start delivering a transaction's commit or abort to its participants, unless delivery is already in
         progress.
         """
@@ -250,13 +256,19 @@ class TransactionCoordinator:
         telling = self._telling.get((at, name))
         if telling is None or telling.end != transaction.ended:
             telling = self._telling[at, name] = _EndNotification(transaction.ended)
-            telling.task = supervised(self._tell_all(at, name, transaction, telling), f"end-transaction-{at}")
+            telling.task = start_supervised(
+                self._send_all_markers(at, name, transaction, telling), f"end-transaction-{at}"
+            )
         return telling
 
-    async def _tell_all(self, at: GroupId, name: str, transaction: Transaction, telling: _EndNotification) -> None:
+    async def _send_all_markers(
+        self, at: GroupId, name: str, transaction: Transaction, telling: _EndNotification
+    ) -> None:
         last = telling.end
         try:
-            await self._ends.tell(last, self._proposals.led(at).node.term, transaction.partitions, transaction.groups)
+            await self._ends.send_markers(
+                last, self._proposals.require_leader(at).node.term, transaction.partitions, transaction.groups
+            )
             # Waiters resume in this pass of the loop or later, so their changes follow Finish in the log.
             telling.is_over.set()
             await self._proposals.change(
@@ -275,7 +287,7 @@ class TransactionCoordinator:
         A leader that was just elected reports the ages as of the last entry that it has applied.
         """
         ages_ms: list[int] = []
-        for at, replica in self._replicas.coordinated.items():
+        for at, replica in self._replicas.led_internal_groups.items():
             machine = replica.machine
             if isinstance(machine, TransactionsMachine) and machine.unsettled:
                 log_tick = self.log_tick(at) if replica.can_serve() else machine.log_tick
@@ -291,15 +303,15 @@ class TransactionCoordinator:
         try:
             while True:
                 await next_turn(INTERVAL_S)
-                self.look()
+                self.run_maintenance()
                 if not self._tending:
-                    await self._replicas.until_coordinating(TransactionsMachine)
+                    await self._replicas.wait_until_coordinating(TransactionsMachine)
         finally:
             for task in (*self._tending.values(), *(telling.task for telling in self._telling.values())):
                 if task is not None:
                     task.cancel()
 
-    def look(self) -> None:
+    def run_maintenance(self) -> None:
         """Abort transactions that have timed out, resume delivering commits and aborts, and forget unused transactional
         ids.
 
@@ -309,20 +321,20 @@ class TransactionCoordinator:
             if task.done():
                 del self._tending[at]
                 task.result()
-        for at, replica in sorted(self._replicas.coordinated.items()):
+        for at, replica in sorted(self._replicas.led_internal_groups.items()):
             machine = replica.machine
             if not isinstance(machine, TransactionsMachine) or not replica.can_serve() or at in self._tending:
                 continue
-            if due := self._due(at, machine):
-                self._tending[at] = asyncio.create_task(self._tend(at, due), name=f"tend-transactions-{at}")
+            if due := self._due_tasks(at, machine):
+                self._tending[at] = asyncio.create_task(self._run_due(at, due), name=f"tend-transactions-{at}")
 
-    def _due(self, at: GroupId, machine: TransactionsMachine) -> list[tuple[str, Awaitable[object]]]:
+    def _due_tasks(self, at: GroupId, machine: TransactionsMachine) -> list[tuple[str, Awaitable[object]]]:
         due: list[tuple[str, Awaitable[object]]] = []
         log_tick = self.log_tick(at) if machine.unsettled else 0
         for name in list(machine.unsettled):
             transaction = machine.transactions[name]
             if transaction.state.is_ending:
-                self._tell(at, name, transaction)
+                self._start_sending_markers(at, name, transaction)
             elif transaction.is_overdue(log_tick):
                 _log.warning("transaction aborted", transaction=name, open_ms=log_tick - transaction.started_tick)
                 due.append((name, self.abort(at, name, COMMAND_TIMEOUT_MS)))
@@ -336,7 +348,7 @@ class TransactionCoordinator:
             ]
         return due
 
-    async def _tend(self, at: GroupId, due: list[tuple[str, Awaitable[object]]]) -> None:
+    async def _run_due(self, at: GroupId, due: list[tuple[str, Awaitable[object]]]) -> None:
         """Run the maintenance tasks in `due`. A task that fails is retried at the next check."""
         answers = await gather_results((doing for _, doing in due))
         for (name, _), answer in zip(due, answers, strict=True):

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 
 from raftmq.common.auth.acl_rules import is_own
-from raftmq.health.assessment import Snapshot, count, duration, findings
+from raftmq.health.assessment import Snapshot, count, findings, format_duration
 from raftmq.node.broker.dispatch.request_validation import milliseconds
 from raftmq.node.monitoring.group_diagnostics import name_sources
 from raftmq.node.monitoring.runbooks import page_for
@@ -86,11 +86,11 @@ def of_partitions(
             )[:EXAMPLES]
             named = ", ".join(f"{example.topic}/{example.partition}" for example in examples)
             more = f" and {total - len(examples):,} more" * (total > len(examples))
-            title = f"{_partitions(total, sum(part.internal for part in parts))} {what}"
+            title = f"{_format_partitions(total, sum(part.internal for part in parts))} {what}"
             yield Concern(urgency=urgency, title=title, detail=f"{named}{more}: {means}.", partition=examples[0])
 
 
-def _partitions(total: int, internal: int) -> str:
+def _format_partitions(total: int, internal: int) -> str:
     """Format a partition count for an alert.
 
     Internal partitions are named separately, as the cluster's total excludes them.
@@ -99,7 +99,7 @@ def _partitions(total: int, internal: int) -> str:
     return " and ".join(count(number, noun) for number, noun in counts if number)
 
 
-def of_groups(groups: Iterable[monitoring_pb2.GroupActivity]) -> Iterator[Concern]:
+def consumer_group_alerts(groups: Iterable[monitoring_pb2.GroupActivity]) -> Iterator[Concern]:
     """Yield alerts for lagging consumer groups. How long they have lagged is unknown: a new group can have
     old records.
     """
@@ -107,7 +107,7 @@ def of_groups(groups: Iterable[monitoring_pb2.GroupActivity]) -> Iterator[Concer
         lag_ms = group.lag_time.ToMilliseconds()
         if not group.lag or lag_ms < GRACE_PERIOD_MS:
             continue
-        waiting = f"Its lag is {count(group.lag, 'record')}, and the oldest is {duration(lag_ms)} old."
+        waiting = f"Its lag is {count(group.lag, 'record')}, and the oldest is {format_duration(lag_ms)} old."
         match group.progress:
             case monitoring_pb2.GROUP_PROGRESS_STUCK:
                 urgency = URGENCY_NOW
@@ -119,7 +119,7 @@ def of_groups(groups: Iterable[monitoring_pb2.GroupActivity]) -> Iterator[Concer
                 why = "No consumer is running"
             case _:
                 urgency = URGENCY_SOON
-                what = f"is {duration(lag_ms)} behind"
+                what = f"is {format_duration(lag_ms)} behind"
                 why = "It consumes too slowly"
         yield Concern(
             urgency=urgency,
@@ -129,7 +129,7 @@ def of_groups(groups: Iterable[monitoring_pb2.GroupActivity]) -> Iterator[Concer
         )
 
 
-def of_queues(queues: Iterable[monitoring_pb2.QueueActivity]) -> Iterator[Concern]:
+def queue_alerts(queues: Iterable[monitoring_pb2.QueueActivity]) -> Iterator[Concern]:
     for queue in queues:
         name = queue.declared_name or f"{queue.group} ({queue.topic})"
         topic = "" if queue.is_transient else queue.topic
@@ -173,7 +173,7 @@ def of_queues(queues: Iterable[monitoring_pb2.QueueActivity]) -> Iterator[Concer
             )
 
 
-def of_transactions(transactions: Iterable[transactions_pb2.TransactionListing]) -> Iterator[Concern]:
+def transaction_alerts(transactions: Iterable[transactions_pb2.TransactionListing]) -> Iterator[Concern]:
     for transaction in transactions:
         if (open_ms := transaction.open_for.ToMilliseconds()) >= GRACE_PERIOD_MS:
             yield Concern(

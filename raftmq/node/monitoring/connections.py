@@ -83,7 +83,7 @@ class ConnectionService:
         if request.protocol and request.protocol not in PROTOCOLS:
             raise InvalidArgument(f"must be one of {', '.join(PROTOCOLS)}", field="protocol")
         if request.node_id:
-            return await self._own(request, self._dispatcher.sees(context.caller))
+            return await self._local_connections(request, self._dispatcher.visibility_filter(context.caller))
         parts = await self._all_nodes.call(rpc_methods.LIST_CONNECTIONS, request, context)
         holders = defaultdict[tuple[str, str, str], list[LeaseHolder]](list)
         for holder in (holder for part in parts for holder in part.lease_holders):
@@ -100,12 +100,14 @@ class ConnectionService:
             request.descending = True
         return ListConnectionsResponse(
             header=self._view.controller_header(),
-            connections=paging.by_column(request, sorted(rows, key=lambda row: (row.protocol, row.address, row.id))),
+            connections=paging.sort_by_column(
+                request, sorted(rows, key=lambda row: (row.protocol, row.address, row.id))
+            ),
             total=len(rows),
-            silent_node_ids=self._all_nodes.missing(parts),
+            silent_node_ids=self._all_nodes.nodes_without_response(parts),
         )
 
-    async def _own(self, request: ListConnectionsRequest, sees: Sees) -> ListConnectionsResponse:
+    async def _local_connections(self, request: ListConnectionsRequest, sees: Sees) -> ListConnectionsResponse:
         def is_wanted(consumer: ConsumerState | LeaseHolder) -> bool:
             return (
                 request.topic in ("", consumer.topic)

@@ -19,7 +19,7 @@ from raftmq.core.partition.queues.delivery_state import QueueGroup, RecordState
 from raftmq.errors import DeadlineExceeded, InvalidArgument, Unavailable, Unimplemented
 from raftmq.node.broker.dispatch.deadlines import CallContext
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
-from raftmq.node.broker.dispatch.fan_out import Answers, answered, partial
+from raftmq.node.broker.dispatch.fan_out import Answers, partial_results, successful_responses
 from raftmq.node.broker.dispatch.method_table import FanOut, MethodHandler, Responders, SubRequest, Target, unary
 from raftmq.node.broker.dispatch.request_validation import OFFSET_MAX, expect_at_most, timestamp_ms
 from raftmq.node.broker.metadata_view import MetadataView
@@ -27,7 +27,7 @@ from raftmq.node.broker.queues.admin import OFFSETS_MAX, STATES, peeked_to_proto
 from raftmq.node.broker.queues.groups import QueueGroupMethods
 from raftmq.node.monitoring.partition_scan import LIMIT, LIMIT_MAX, preview
 from raftmq.node.queues.group_calls import GroupCalls
-from raftmq.node.queues.peek import PEEK_BYTES, SCAN_STEP, Peeked, PeekRequest, peek
+from raftmq.node.queues.peek import PEEK_BYTES, SCAN_STEP, PeekedRecord, PeekRequest, peek
 from raftmq.node.scheduling.scheduler import pause
 from raftmq.v1 import monitoring_pb2
 
@@ -86,7 +86,7 @@ class DeadLetterMethods:
             part = deepcopy(request)
             part.partition = partition.partition
             parts.append(SubRequest(part, partition.partition, Target(partition.group, LIMIT_MS)))
-        return FanOut(parts, self._joined, LIMIT_MS)
+        return FanOut(parts, self._merge_answers, LIMIT_MS)
 
     async def count(self, request: Count, _context: CallContext) -> Counted:
         """Count the dead letters of one partition that this node leads."""
@@ -110,8 +110,8 @@ class DeadLetterMethods:
         _add_causes(response, causes)
         return response
 
-    def _joined(self, answers: Answers[SubRequest, Counted]) -> Counted:
-        response = joined(answered(partial(answers)))
+    def _merge_answers(self, answers: Answers[SubRequest, Counted]) -> Counted:
+        response = merge_counts(successful_responses(partial_results(answers)))
         response.header.CopyFrom(self._view.header())
         response.silent_partitions.extend(part.about for part, answer in answers if not isinstance(answer, Counted))
         return response
@@ -131,7 +131,7 @@ class DeadLetterMethods:
             return await self._list_partition(request)
         response = monitoring_pb2.ListMessagesResponse(header=self._view.header())
         limit = request.limit or LIMIT
-        unforwarded_context = replace(context.narrowed(LIMIT_MS), forwarded=False)
+        unforwarded_context = replace(context.with_time_limit(LIMIT_MS), forwarded=False)
         for partition in self._partitions(request)[request.start.partition :]:
             if (
                 len(response.messages) >= limit
@@ -144,7 +144,7 @@ class DeadLetterMethods:
             part.partition, part.limit = partition.partition, limit - len(response.messages)
             try:
                 answer = await self._dispatcher.call(
-                    rpc_methods.LIST_MESSAGES, part, unforwarded_context.narrowed(PARTITION_MS)
+                    rpc_methods.LIST_MESSAGES, part, unforwarded_context.with_time_limit(PARTITION_MS)
                 )
             except (Unavailable, DeadlineExceeded, Unimplemented):  # Unimplemented: the leader runs an older release
                 response.silent_partitions.append(partition.partition)
@@ -175,7 +175,7 @@ class DeadLetterMethods:
         return response
 
 
-async def _messages(leader: GroupCalls, request: Listing, first: int) -> AsyncGenerator[Peeked, None]:
+async def _messages(leader: GroupCalls, request: Listing, first: int) -> AsyncGenerator[PeekedRecord, None]:
     """Yield the messages in the requested state, in offset order."""
     state = STATES[request.state]
     if state is RecordState.PARKED:
@@ -252,7 +252,7 @@ def _add_causes(response: Counted, causes: dict[tuple[str, str], _Cause]) -> Non
     response.others = response.total - sum(row.count for row in response.causes)
 
 
-def joined(parts: Iterable[Counted]) -> Counted:
+def merge_counts(parts: Iterable[Counted]) -> Counted:
     """Merge the counts of several partitions."""
     response = Counted()
     room = CHOSEN_MAX

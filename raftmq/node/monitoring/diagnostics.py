@@ -14,7 +14,16 @@ from typing import Literal
 from raftmq.common.auth.acl_rules import Resource
 from raftmq.common.auth.permissions import Sees
 from raftmq.health import saturation
-from raftmq.health.assessment import SILENT_CAUSES, Level, Snapshot, count, duration, findings, health, name_nodes
+from raftmq.health.assessment import (
+    SILENT_CAUSES,
+    Level,
+    Snapshot,
+    count,
+    findings,
+    format_duration,
+    health,
+    name_nodes,
+)
 from raftmq.health.types import (
     ClusterNodeDescription,
     OperationDescription,
@@ -111,7 +120,7 @@ def explain_partition(
         *(f"node {node} is not responding: {snapshot.silent[node] or 'no other node can reach it'}" for node in silent),
     ]
     down = [node for node in silent if node in snapshot.down]
-    to_start = [_revive(node, is_down=node in down) for node in silent]
+    to_start = [_revival_advice(node, is_down=node in down) for node in silent]
     broken = snapshot.find_broken_links(replicas)
     evidence += [f"node {source} cannot reach node {target}" for source, target in broken]
     if partition.leader is None:
@@ -170,7 +179,7 @@ def explain_partition(
     )
 
 
-def _revive(node: int, *, is_down: bool) -> tuple[str, str]:
+def _revival_advice(node: int, *, is_down: bool) -> tuple[str, str]:
     advice = f"start node {node}, or find out why it is down" if is_down else f"find out why node {node} is silent"
     return advice, f"raftmq explain node {node}"
 
@@ -184,9 +193,9 @@ def explain_node(snapshot: Snapshot, number: int) -> Explanation | None:
     view = snapshot.views.get(number)
     if node is None and view is None and number not in snapshot.silent:
         return None
-    evidence = [] if node is None else _facts(node)
+    evidence = [] if node is None else _node_evidence(node)
     if number in snapshot.silent:
-        return _silent_node(snapshot, number, evidence)
+        return _explain_silent_node(snapshot, number, evidence)
     unready = snapshot.unready.get(number, ())
     if node is None:
         cause = f"the node is running but is not a cluster member: {'; '.join(unready) or 'it has not registered yet'}"
@@ -225,7 +234,7 @@ def explain_node(snapshot: Snapshot, number: int) -> Explanation | None:
         cause = "the node is fenced: it gets no new leaderships until the controller receives its heartbeats"
         return Explanation(Level.DEGRADED, cause, evidence, [("check its log and the load on its host", "")])
     if view is not None and view.saturation is not None:
-        return _saturated_node(view.saturation, evidence)
+        return _explain_saturated_node(view.saturation, evidence)
     if any(number in other.probation_node_ids for other in snapshot.views.values()):
         cause = "the node keeps falling behind: until it is steady, it is an in-sync replica only where it is needed"
         steps = [("check its network, its disk and the other programs on its host", "")]
@@ -246,14 +255,14 @@ def explain_node(snapshot: Snapshot, number: int) -> Explanation | None:
     return Explanation(Level.HEALTHY, "the node is healthy", evidence)
 
 
-def _facts(node: ClusterNodeDescription) -> list[str]:
+def _node_evidence(node: ClusterNodeDescription) -> list[str]:
     return [
         f"clients connect to {node.info.host}:{node.info.port}",
         f"it leads {count(node.led_partitions, 'partition')} and has {count(node.replicas, 'replica')}",
     ]
 
 
-def _saturated_node(report: Saturation, evidence: list[str]) -> Explanation:
+def _explain_saturated_node(report: Saturation, evidence: list[str]) -> Explanation:
     steps = []
     if command := saturation.quota_command(report):
         steps.append((f"{saturation.quota_advice(report)} with --requests, --produce-bytes or --fetch-bytes", command))
@@ -263,11 +272,11 @@ def _saturated_node(report: Saturation, evidence: list[str]) -> Explanation:
         steps.append((f"or {saturation.ADD_MEMORY}, and restart the nodes one at a time", "raftmq cluster status"))
     more = f"if the load is expected, {saturation.ADD_CAPACITY}, and spread the partitions over them"
     steps.append((more, "raftmq cluster balance"))
-    cause = f"the node is saturated: {saturation.waits(report)}"
-    return Explanation(Level.DEGRADED, cause, [*map(saturation.usage, report.users), *evidence], steps)
+    cause = f"the node is saturated: {saturation.format_waits(report)}"
+    return Explanation(Level.DEGRADED, cause, [*map(saturation.format_usage, report.users), *evidence], steps)
 
 
-def _silent_node(snapshot: Snapshot, number: int, evidence: list[str]) -> Explanation:
+def _explain_silent_node(snapshot: Snapshot, number: int, evidence: list[str]) -> Explanation:
     why = snapshot.silent[number]
     evidence = [*([f"the last request failed: {why}"] if why else []), *evidence]
     if number not in snapshot.away:
@@ -288,7 +297,7 @@ def _silent_node(snapshot: Snapshot, number: int, evidence: list[str]) -> Explan
         evidence.insert(
             0, f"its disk was {'nearly ' * (disk == 'low')}full when it last reported: free disk space first"
         )
-    if number in snapshot.hanging:
+    if number in snapshot.hanging_nodes:
         cause = f"the node is silent: {SILENT_CAUSES}"
         steps = [
             ("if its /healthz responds, the process is well, and the network between the nodes is at fault", ""),
@@ -321,7 +330,7 @@ def explain_operation(operation: OperationDescription, now_ms: int) -> Explanati
     kind = operation.kind.replace("_", " ")
     done = operation.moves - operation.moves_left
     of = f"of node {operation.node_id}" if operation.node_id else f"of {operation.topic or 'the cluster'}"
-    evidence = [f"{kind} {of}, started {duration(max(0, now_ms - operation.started_ms))} ago"]
+    evidence = [f"{kind} {of}, started {format_duration(max(0, now_ms - operation.started_ms))} ago"]
     if operation.moves:
         evidence.append(f"{done} of {count(operation.moves, 'replica')} moved")
     if operation.is_over:

@@ -8,9 +8,9 @@ from collections.abc import Sequence
 from dataclasses import replace
 from shlex import quote
 
-from raftmq.health.assessment import Level, count, duration
+from raftmq.health.assessment import Level, count, format_duration
 from raftmq.node.monitoring.diagnostics import Explanation
-from raftmq.node.monitoring.hanging_transactions import Position
+from raftmq.node.monitoring.hanging_transactions import BlockedPosition
 from raftmq.node.monitoring.stuck_queues import cause_of
 from raftmq.v1 import groups_pb2, monitoring_pb2, queue_pb2
 
@@ -33,7 +33,7 @@ def explain_group(group: groups_pb2.DescribeConsumerGroupResponse, now_ms: int) 
     )
     lag = sum(part.lag for part in behind)
     oldest_ms = behind[0].lag_time.ToMilliseconds() if behind else 0
-    total_lag = f"{count(lag, 'record')} of lag" + (f", the oldest {duration(oldest_ms)} old" if lag else "")
+    total_lag = f"{count(lag, 'record')} of lag" + (f", the oldest {format_duration(oldest_ms)} old" if lag else "")
     evidence = [f"{count(len(members), 'member')}; {total_lag}"]
     evidence += [_partition_line(part, now_ms) for part in behind[:PARTITIONS_SHOWN]]
     if not members:
@@ -52,10 +52,10 @@ def explain_group(group: groups_pb2.DescribeConsumerGroupResponse, now_ms: int) 
     if silent:
         member = silent[0]
         name = member.client_id or member.member_id
-        heard = duration(member.last_heard.ToMilliseconds())
+        heard = format_duration(member.last_heard.ToMilliseconds())
         cause = f"member {name} has sent no heartbeat for {heard}, so its partitions are idle"
         left_ms = member.session_timeout.ToMilliseconds() - member.last_heard.ToMilliseconds()
-        steps = [(f"its partitions will be reassigned in {duration(max(0, left_ms))} unless it returns", "")]
+        steps = [(f"its partitions will be reassigned in {format_duration(max(0, left_ms))} unless it returns", "")]
         return Explanation(Level.DEGRADED, cause, evidence, steps)
     if any(member.revoking for member in members):
         cause = "the group is rebalancing: a partition moves once its previous owner has released it"
@@ -63,15 +63,15 @@ def explain_group(group: groups_pb2.DescribeConsumerGroupResponse, now_ms: int) 
         return Explanation(Level.DEGRADED, cause, evidence, [(late, f"raftmq group describe {quote(name)}")])
     if not behind or oldest_ms < BEHIND_MS:
         return Explanation(Level.HEALTHY, "the group is up to date", evidence)
-    return _slow_group(group, behind[0], now_ms, evidence)
+    return _explain_slow_group(group, behind[0], now_ms, evidence)
 
 
-def standing(group: groups_pb2.DescribeConsumerGroupResponse) -> list[Position]:
+def most_lagging_positions(group: groups_pb2.DescribeConsumerGroupResponse) -> list[BlockedPosition]:
     """Return a consumer group's committed offsets in the partitions where it lags most."""
     behind = sorted(
         (part for part in group.partitions if part.lag), key=lambda part: part.lag_time.ToMilliseconds(), reverse=True
     )
-    return [Position(part.topic, part.partition, part.committed_offset) for part in behind[:PARTITIONS_SHOWN]]
+    return [BlockedPosition(part.topic, part.partition, part.committed_offset) for part in behind[:PARTITIONS_SHOWN]]
 
 
 def is_stuck(lag_ms: int, silence_ms: int | None) -> bool:
@@ -83,7 +83,7 @@ def is_stuck(lag_ms: int, silence_ms: int | None) -> bool:
     return lag_ms >= BEHIND_MS and (silence_ms is None or silence_ms > max(BEHIND_MS, lag_ms // 2))
 
 
-def _slow_group(
+def _explain_slow_group(
     group: groups_pb2.DescribeConsumerGroupResponse, worst: groups_pb2.GroupPartition, now_ms: int, evidence: list[str]
 ) -> Explanation:
     """Diagnose a consumer group that has members but is lagging."""
@@ -95,7 +95,7 @@ def _slow_group(
     commits = [part.committed_at.ToMilliseconds() for part in compared if part.HasField("committed_at")]
     silence_ms = now_ms - max(commits) if commits else None
     if is_stuck(worst.lag_time.ToMilliseconds(), silence_ms):
-        since = "yet" if silence_ms is None else f"for {duration(silence_ms)}"
+        since = "yet" if silence_ms is None else f"for {format_duration(silence_ms)}"
         cause = f"{who} reads {where}, and has committed nothing {since}: it is stuck, or commits rarely"
         look = "check the application's log, because it may be failing on the next record"
         return Explanation(Level.DEGRADED, cause, evidence, [(look, _next_record(worst))])
@@ -118,19 +118,19 @@ def _next_record(part: groups_pb2.GroupPartition) -> str:
 def _partition_line(part: groups_pb2.GroupPartition, now_ms: int) -> str:
     committed = "nothing committed"
     if part.HasField("committed_at"):
-        committed = f"committed {duration(max(0, now_ms - part.committed_at.ToMilliseconds()))} ago"
+        committed = f"committed {format_duration(max(0, now_ms - part.committed_at.ToMilliseconds()))} ago"
     return (
         f"{part.topic}/{part.partition}: {count(part.lag, 'record')} behind, "
-        f"the oldest {duration(part.lag_time.ToMilliseconds())} old; {committed}"
+        f"the oldest {format_duration(part.lag_time.ToMilliseconds())} old; {committed}"
     )
 
 
 # -- queue groups ------------------------------------------------------------------------------------------------------
 
 
-def unseen(group: queue_pb2.DescribeGroupResponse) -> list[Position]:
+def unread_positions(group: queue_pb2.DescribeGroupResponse) -> list[BlockedPosition]:
     """Return the partitions that have messages which the work queue (queue group) has not read from the log yet."""
-    positions = [Position(group.group.topic, part.partition) for part in group.partitions if part.unseen]
+    positions = [BlockedPosition(group.group.topic, part.partition) for part in group.partitions if part.unseen]
     return positions[:PARTITIONS_SHOWN]
 
 
@@ -240,7 +240,7 @@ def explain_queue(
         ]
         return Explanation(Level.HEALTHY, cause, evidence, steps)
     if held_ms >= HELD_LONG_MS:
-        cause = f"the queue is not stuck, but a consumer has held a message for {duration(held_ms)}"
+        cause = f"the queue is not stuck, but a consumer has held a message for {format_duration(held_ms)}"
         return Explanation(Level.HEALTHY, cause, evidence, [show_consumers])
     if ready > 10 * max(1, leased) and not settings.drain_per_s:
         cause = "consumers are active, but the backlog is large: there may be too few of them"
@@ -256,5 +256,5 @@ def explain_transient_queue(activity: monitoring_pb2.QueueActivity) -> Explanati
 def _explain_stuck(activity: monitoring_pb2.QueueActivity, evidence: list[str]) -> Explanation | None:
     if (stuck := cause_of(activity)) is None:
         return None
-    lasting = f"this has lasted for {duration(activity.state_for.ToMilliseconds())}"
+    lasting = f"this has lasted for {format_duration(activity.state_for.ToMilliseconds())}"
     return Explanation(Level.DEGRADED, f"the queue {stuck.title}: {stuck.detail}", [*evidence, lasting], stuck.steps)

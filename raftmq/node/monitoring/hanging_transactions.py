@@ -10,7 +10,7 @@ from raftmq.common import rpc_methods
 from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.rpc import Method, RequestT, ResponseT
 from raftmq.errors import RaftmqError
-from raftmq.health.assessment import Level, duration
+from raftmq.health.assessment import Level, format_duration
 from raftmq.node.broker.dispatch.deadlines import CallContext
 from raftmq.node.monitoring.diagnostics import Explanation
 from raftmq.v1 import broker_pb2, transactions_pb2
@@ -33,7 +33,7 @@ class InternalCalls(Protocol):
 
 
 @frozen
-class Position:
+class BlockedPosition:
     """A partition, and the offset at which its consumers may be blocked by a transaction."""
 
     topic: str
@@ -46,7 +46,7 @@ class Position:
 class HangingTransaction:
     """A transaction that blocks consumers."""
 
-    at: Position
+    at: BlockedPosition
     """The position of its first record in the partition."""
     transaction: str
     """Its transactional id, or empty if no coordinator lists it as open."""
@@ -75,12 +75,12 @@ class HangingTransaction:
                 f"raftmq transaction abort {name}",
             ),
         ]
-        cause = f"{blocked}: transaction {self.transaction} has been open for {duration(self.open_ms)}"
+        cause = f"{blocked}: transaction {self.transaction} has been open for {format_duration(self.open_ms)}"
         return Explanation(Level.DEGRADED, cause, list(evidence), steps)
 
 
 async def find_holding(
-    calls: InternalCalls, context: CallContext, positions: Sequence[Position]
+    calls: InternalCalls, context: CallContext, positions: Sequence[BlockedPosition]
 ) -> HangingTransaction | None:
     """Return the long-running transaction that blocks readers at any of `positions`.
 
@@ -96,7 +96,7 @@ async def find_holding(
             (offsets,) = bounds.partitions
             begin = offsets.last_stable_offset
             if begin < offsets.high_watermark and (position.offset is None or position.offset >= begin):
-                transaction = await _name(calls, context, Position(position.topic, position.partition, begin))
+                transaction = await _name(calls, context, BlockedPosition(position.topic, position.partition, begin))
                 if transaction is not None:
                     return transaction
     except RaftmqError:
@@ -104,7 +104,7 @@ async def find_holding(
     return None
 
 
-async def _name(calls: InternalCalls, context: CallContext, at: Position) -> HangingTransaction | None:
+async def _name(calls: InternalCalls, context: CallContext, at: BlockedPosition) -> HangingTransaction | None:
     """Identify the open transaction that starts at the partition and offset `at`. Return None if it began recently or
     has just ended.
     """
@@ -124,7 +124,7 @@ async def _name(calls: InternalCalls, context: CallContext, at: Position) -> Han
     return None if await _producer(calls, context, at) is None else HangingTransaction(at, "", 0)
 
 
-async def _producer(calls: InternalCalls, context: CallContext, at: Position) -> int | None:
+async def _producer(calls: InternalCalls, context: CallContext, at: BlockedPosition) -> int | None:
     """Return the producer whose open transaction begins at this offset, if any."""
     request = broker_pb2.DescribeProducersRequest(topic=at.topic, partitions=[at.partition])
     while True:

@@ -15,7 +15,7 @@ MAXIMA = frozenset({"ack_ms", "lag_ms"})
 """Series that are merged across nodes by their maximum. All others are summed."""
 
 
-class History:
+class MetricHistory:
     """One node's metric samples.
 
     They are aligned to wall-clock intervals, so that samples of several nodes can be merged.
@@ -66,11 +66,11 @@ def join(histories: Iterable[monitoring_pb2.History]) -> monitoring_pb2.History:
             for back, value in enumerate(reversed(series.values), start=last - interval + 1):
                 if back > length:
                     break
-                column[-back] = _joined(series.name, column[-back], value)
+                column[-back] = _merge_values(series.name, column[-back], value)
     return history_of(last, columns)
 
 
-def _joined(name: str, first: float, other: float) -> float:
+def _merge_values(name: str, first: float, other: float) -> float:
     if math.isnan(first) or math.isnan(other):
         return other if math.isnan(first) else first
     return max(first, other) if name in MAXIMA else first + other

@@ -40,7 +40,7 @@ class ClusterSnapshots:
         self._without_topics = without_topics
         self._nodes = nodes
         self._dispatcher = dispatcher
-        self._taken: asyncio.Task[Snapshot] | None = None
+        self._snapshot_task: asyncio.Task[Snapshot] | None = None
         self._fresh_until = 0.0
 
     @property
@@ -55,12 +55,12 @@ class ClusterSnapshots:
     async def get(self) -> Snapshot:
         """Return a recent snapshot. Concurrent callers share it."""
         loop = asyncio.get_running_loop()
-        if self._taken is None or (self._taken.done() and loop.time() >= self._fresh_until):
+        if self._snapshot_task is None or (self._snapshot_task.done() and loop.time() >= self._fresh_until):
             self._fresh_until = loop.time() + KEPT_S
-            self._taken = asyncio.create_task(self._take(), name="cluster-snapshot")
-        return await asyncio.shield(self._taken)
+            self._snapshot_task = asyncio.create_task(self._take_snapshot(), name="cluster-snapshot")
+        return await asyncio.shield(self._snapshot_task)
 
-    async def _take(self) -> Snapshot:
+    async def _take_snapshot(self) -> Snapshot:
         loop = asyncio.get_running_loop()
         nodes = self._nodes.with_me()
         answers = await asyncio.gather(*map(self._describe, nodes))
@@ -68,14 +68,14 @@ class ClusterSnapshots:
         accepted = await asyncio.gather(*[self._nodes.accepts(node) for node in silent])
         hanging = frozenset(node for node, is_there in zip(silent, accepted, strict=True) if is_there)
         # Run off the event loop: with a thousand topics this takes as long as handling hundreds of records.
-        snapshot, cpu_s = await asyncio.to_thread(_joined, dict(zip(nodes, answers, strict=True)), hanging)
+        snapshot, cpu_s = await asyncio.to_thread(_merge_into_snapshot, dict(zip(nodes, answers, strict=True)), hanging)
         self._fresh_until = loop.time() + max(KEPT_S, cpu_s / SHARE)
         return snapshot
 
     async def _describe(self, node: NodeId) -> cluster_pb2.DescribeClusterResponse | str:
         """Return a node's DescribeCluster response, or the reason why there is none."""
         request = cluster_pb2.DescribeClusterRequest(node_id=node, without_topics=self._without_topics)
-        context = CallContext.starting(ASK_WITHIN_MS, NODE, wait_for_leader=False)
+        context = CallContext.for_new_call(ASK_WITHIN_MS, NODE, wait_for_leader=False)
         try:
             answer = await self._dispatcher.call(rpc_methods.DESCRIBE_CLUSTER, request, context)
         except RaftmqError as error:
@@ -85,7 +85,7 @@ class ClusterSnapshots:
         return answer if answer.header.node_id == node else "the node that forwards the request runs too old a release"
 
 
-def _joined(
+def _merge_into_snapshot(
     answers: dict[NodeId, cluster_pb2.DescribeClusterResponse | str], hanging: frozenset[int]
 ) -> tuple[Snapshot, float]:
     """Merge the nodes' responses into a cluster snapshot, and return it with the CPU time that this took, in seconds.

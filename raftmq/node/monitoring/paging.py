@@ -32,13 +32,13 @@ def check(request: ListRequest, row: type[Message]) -> None:
         raise InvalidArgument(f"must be one of {', '.join(fields)}", field="sort_by")
 
 
-def cut(request: ListRequest, rows: list[Row]) -> list[Row]:
+def slice_page(request: ListRequest, rows: list[Row]) -> list[Row]:
     return rows[request.skip : request.skip + (request.limit or ROWS)]
 
 
-def by_column(request: ListRequest, rows: Iterable[Row]) -> list[Row]:
+def sort_by_column(request: ListRequest, rows: Iterable[Row]) -> list[Row]:
     """Sort `rows` by the request's `sort_by`, keeping the order of ties, and return the requested page."""
-    return cut(request, sorted(rows, key=lambda row: _column(row, request.sort_by), reverse=request.descending))
+    return slice_page(request, sorted(rows, key=lambda row: _column(row, request.sort_by), reverse=request.descending))
 
 
 def page(
@@ -49,10 +49,10 @@ def page(
     """
     ordered = sorted(rows, key=name)
     if request.sort_by:
-        return by_column(request, ordered)
+        return sort_by_column(request, ordered)
     if request.order == monitoring_pb2.ACTIVITY_ORDER_BUSIEST:
         ordered.sort(key=busiest)
-    return cut(request, ordered)
+    return slice_page(request, ordered)
 
 
 def _column(row: Any, field: str) -> Any:

@@ -51,7 +51,7 @@ class Scan:
         while rest.first < rest.end and left and len(response.records) < limit:
             size = min(step, left, rest.end - rest.first)
             first = rest.first if search.oldest_first else rest.end - size
-            part = await self._step(first, first + size)
+            part = await self._search_range(first, first + size)
             if part is None:
                 break
             matches, searched = part
@@ -63,10 +63,10 @@ class Scan:
             step = min(4 * step, STEP_MAX if searched or not is_listing else NEWEST_MAX)
             if is_listing and self._bytes >= LISTED_BYTES / 2:
                 break
-        take_back(response, limit, oldest_first=search.oldest_first)
+        truncate_scan(response, limit, oldest_first=search.oldest_first)
         return response
 
-    async def _step(self, offset: int, end: int) -> tuple[list[monitoring_pb2.FoundRecord], int] | None:
+    async def _search_range(self, offset: int, end: int) -> tuple[list[monitoring_pb2.FoundRecord], int] | None:
         """Search the offsets in [offset, end). Return the matching records in offset order and the number of records
         scanned, or None if the deadline has passed.
         """
@@ -88,20 +88,20 @@ class Scan:
                 if stored.offset >= end:
                     break
                 searched += 1
-                if self._fits(stored.record):
-                    matches.append(self._found(stored))
+                if self._matches_filter(stored.record):
+                    matches.append(self._to_found_record(stored))
             if answer.next_offset <= offset:
                 break
             offset = answer.next_offset  # also skips filtered-out records
             await pause()
         return matches, searched
 
-    def _fits(self, record: types_pb2.Record) -> bool:
+    def _matches_filter(self, record: types_pb2.Record) -> bool:
         if self._key is not None and not (record.key == self._key and record.HasField("key")):
             return False
         return not self._text or has_text(record, self._text)
 
-    def _found(self, stored: types_pb2.StoredRecord) -> monitoring_pb2.FoundRecord:
+    def _to_found_record(self, stored: types_pb2.StoredRecord) -> monitoring_pb2.FoundRecord:
         size = len(stored.record.value)
         self._bytes += size
         shown = types_pb2.StoredRecord(
@@ -128,7 +128,7 @@ def preview(record: types_pb2.Record, size: int) -> types_pb2.Record:
     )
 
 
-def take_back(scan: monitoring_pb2.ScanPartitionResponse, kept: int, *, oldest_first: bool) -> None:
+def truncate_scan(scan: monitoring_pb2.ScanPartitionResponse, kept: int, *, oldest_first: bool) -> None:
     """Truncate a scan result to its first `kept` matches, and move its resume position back so that the next page finds
     the dropped matches again.
     """
@@ -154,7 +154,7 @@ def page(
     )
     shown = [match.partition for match in response.records]
     for scan in scans:
-        take_back(scan, shown.count(scan.rest.partition), oldest_first=oldest_first)
+        truncate_scan(scan, shown.count(scan.rest.partition), oldest_first=oldest_first)
         if scan.rest.first < scan.rest.end:
             response.rest.append(scan.rest)
     return response

@@ -35,27 +35,31 @@ class QueueAges:
     def __init__(self, replicas: LocalReplicas, local_partitions: LocalPartitions) -> None:
         self._replicas = replicas
         self._local_partitions = local_partitions
-        self._known: dict[Key, _Oldest] = {}
+        self._oldest_by_queue: dict[Key, _Oldest] = {}
 
     def age_ms(self, key: Key, now: Backlog, wall_ms: int) -> int:
         """Return the age of the oldest message. If that has changed since the last sample, return the age it had."""
-        sample = self._known.get(key)
+        sample = self._oldest_by_queue.get(key)
         if sample is None or now.oldest is None:
             return 0
         return max(0, (wall_ms if sample.offset == now.oldest else sample.sampled_ms) - sample.since_ms)
 
     def is_scheduled(self, key: Key) -> bool:
-        return key in self._known and self._known[key].is_scheduled
+        return key in self._oldest_by_queue and self._oldest_by_queue[key].is_scheduled
 
     async def refresh(self, backlogs: Mapping[Key, Backlog], wall_ms: int) -> None:
         """Read the append times that are missing, for at most half an interval. The others are first next time."""
         oldest = {key: now.oldest for key, now in backlogs.items() if now.oldest is not None}
-        self._known = {
+        self._oldest_by_queue = {
             key: sample._replace(sampled_ms=wall_ms) if sample.offset == oldest[key] else sample
-            for key, sample in self._known.items()
+            for key, sample in self._oldest_by_queue.items()
             if key in oldest
         }
-        missing = [key for key, offset in oldest.items() if key not in self._known or self._known[key].offset != offset]
+        missing = [
+            key
+            for key, offset in oldest.items()
+            if key not in self._oldest_by_queue or self._oldest_by_queue[key].offset != offset
+        ]
 
         async def read() -> None:
             while missing:
@@ -64,10 +68,15 @@ class QueueAges:
                 is_unread = now.oldest == now.unread_from
                 appended_ms, is_scheduled = await self._read(GroupId(key[1]), oldest[key], is_unread)
                 if appended_ms:
-                    self._known[key] = _Oldest(oldest[key], max(appended_ms, now.due_ms), wall_ms, is_scheduled)
+                    self._oldest_by_queue[key] = _Oldest(
+                        oldest[key], max(appended_ms, now.due_ms), wall_ms, is_scheduled
+                    )
 
         if missing:
-            missing.sort(key=lambda key: self._known[key].sampled_ms if key in self._known else 0, reverse=True)
+            missing.sort(
+                key=lambda key: self._oldest_by_queue[key].sampled_ms if key in self._oldest_by_queue else 0,
+                reverse=True,
+            )
             flow = self._local_partitions.scheduler.background  # a batch may have to be decompressed
             with suppress(TimeoutError):
                 async with asyncio.timeout(INTERVAL_MS / 2000):
@@ -80,7 +89,7 @@ class QueueAges:
 
         Also return whether the message is unread and scheduled.
         """
-        replica = self._replicas.led.get(group)
+        replica = self._replicas.led_replicas.get(group)
         if replica is None:
             return 0, False
         first = Offset(max(offset, replica.machine.log_start_offset))

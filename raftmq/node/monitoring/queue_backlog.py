@@ -35,7 +35,7 @@ def backlog_of(group: QueueGroup, settings: QueueSettings, unseen: int, tick_zer
     )
     if not unseen and group.floor == group.frontier:
         return idle
-    leased = list(islice(_leased(group), INSPECTED))
+    leased = list(islice(_lease_summaries(group), INSPECTED))
     held = failing = None
     if leased:
         since_ms, offset, deadline = min(leased)
@@ -61,7 +61,7 @@ def backlog_of(group: QueueGroup, settings: QueueSettings, unseen: int, tick_zer
     )
 
 
-def _leased(group: QueueGroup) -> Iterator[tuple[int, int, int]]:
+def _lease_summaries(group: QueueGroup) -> Iterator[tuple[int, int, int]]:
     """Yield the delivery time, the first offset in flight and the deadline of each lease, roughly the oldest first."""
     if group.leases.outstanding:
         for _, lease in group.leases:

@@ -83,12 +83,12 @@ class Backlog(NamedTuple):
         return self.oldest is not None or self.failing is not None
 
     @property
-    def failed(self) -> int:
+    def failed_deliveries(self) -> int:
         """The number of deliveries that have ended without an acknowledgement."""
         return self.delivered - self.acknowledged - self.in_flight
 
 
-class Progress(NamedTuple):
+class ProgressSummary(NamedTuple):
     """What the samples of a queue in one partition show."""
 
     state: State = monitoring_pb2.QUEUE_STATE_HEALTHY
@@ -105,7 +105,7 @@ class Progress(NamedTuple):
     redelivered_per_s: float = 0.0
 
 
-_HEALTHY = Progress()
+_HEALTHY = ProgressSummary()
 
 
 class _Totals(NamedTuple):
@@ -174,7 +174,7 @@ class _Past:
         self.is_quiet = not (is_active or now.has_work)
         self.is_waiting = bool(self.unattended and promise.wait_ms and now.size) and not is_active
 
-    def wait(self) -> Progress:
+    def wait(self) -> ProgressSummary:
         assert self.unattended is not None
         self.clock_ms += INTERVAL_MS
         self.stalled_ms += INTERVAL_MS
@@ -183,7 +183,7 @@ class _Past:
         self.unattended = first, self.clock_ms
         if self.clock_ms - first < self.wait_ms:
             return _HEALTHY
-        return Progress(unattended_ms=self.clock_ms - first, discarded=self.discarded)
+        return ProgressSummary(unattended_ms=self.clock_ms - first, discarded=self.discarded)
 
     def _note_acknowledgements(self, before: Backlog, now: Backlog) -> None:
         if now.acknowledged != before.acknowledged:
@@ -193,7 +193,7 @@ class _Past:
             self.failures = None
             return
         self.stalled_ms = self.stalled_ms + INTERVAL_MS if before.has_work and now.has_work else 0
-        if now.failed > before.failed:
+        if now.failed_deliveries > before.failed_deliveries:
             first, _, samples = self.failures or (self.clock_ms, 0, 0)
             self.failures = first, self.clock_ms, samples + 1
         elif self.failures and self.clock_ms - self.failures[1] > WINDOW_MS:
@@ -237,7 +237,7 @@ class _Past:
             is_behind = first.unserved < middle.unserved < last.unserved and per_s > 0 and not is_limited
         self.behind_ms = (self.behind_ms or (2 * half - 1) * INTERVAL_MS) + INTERVAL_MS if is_behind else 0
 
-    def diagnose(self, wall_ms: int, oldest_ms: int) -> Progress:
+    def diagnose(self, wall_ms: int, oldest_ms: int) -> ProgressSummary:
         """Judge the queue, whose oldest message is `oldest_ms` old."""
         wait_ms = self.wait_ms
         first, last = self.unattended or (0, 0)
@@ -247,14 +247,16 @@ class _Past:
             discarded=self.discarded,
         )
 
-    def _cause(self, wall_ms: int, wait_ms: int, oldest_ms: int) -> Progress:
+    def _cause(self, wall_ms: int, wait_ms: int, oldest_ms: int) -> ProgressSummary:
         now = self.backlog
         timeout_ms = max(wait_ms, self._usual_ms)
         is_stalled = self.stalled_ms >= timeout_ms
         if (suspect := now.failing) and suspect.failures >= (2 if is_stalled or suspect.blocks_key else FAILURES):
             lasting_ms = wall_ms - suspect.since_ms if suspect.since_ms else self.failing_ms
             if lasting_ms >= wait_ms:
-                return Progress(_blocking(suspect, monitoring_pb2.QUEUE_STATE_FAILING_MESSAGE), lasting_ms, suspect)
+                return ProgressSummary(
+                    _blocked_state_or(suspect, monitoring_pb2.QUEUE_STATE_FAILING_MESSAGE), lasting_ms, suspect
+                )
         if suspect := now.held:
             allowed_ms = max(timeout_ms, now.promise.lease_ms, self.term_ms)
             others_wait = now.size or now.in_flight > 1 or self.discarded
@@ -262,21 +264,24 @@ class _Past:
                 allowed_ms = max(allowed_ms, HELD_MAX_MS)
             if self.held_ms >= allowed_ms:
                 lasting_ms = max(self.held_ms, wall_ms - suspect.since_ms if suspect.since_ms else 0)
-                return Progress(
-                    _blocking(suspect, monitoring_pb2.QUEUE_STATE_HUNG_CONSUMER), lasting_ms, suspect, is_held=True
+                return ProgressSummary(
+                    _blocked_state_or(suspect, monitoring_pb2.QUEUE_STATE_HUNG_CONSUMER),
+                    lasting_ms,
+                    suspect,
+                    is_held=True,
                 )
         if self.failures and self.failures[2] >= FAILED_SAMPLES and self.failures[1] - self.failures[0] >= timeout_ms:
-            return Progress(monitoring_pb2.QUEUE_STATE_FAILING_MESSAGE, self.clock_ms - self.failures[0])
+            return ProgressSummary(monitoring_pb2.QUEUE_STATE_FAILING_MESSAGE, self.clock_ms - self.failures[0])
         if self.behind_ms and not is_stalled:
             is_losing = self.totals[-1].lost > self.totals[-1 - WINDOW_MS // INTERVAL_MS // 2].lost
             if now.held and now.held.since_ms:  # The log may no longer know the age of a message in flight.
                 oldest_ms = max(oldest_ms, wall_ms - now.held.since_ms)
             if (is_losing and self.behind_ms > wait_ms) or oldest_ms >= max(wait_ms, now.promise.lease_ms):
-                return Progress(monitoring_pb2.QUEUE_STATE_TOO_FEW_CONSUMERS, self.behind_ms)
-        return Progress()
+                return ProgressSummary(monitoring_pb2.QUEUE_STATE_TOO_FEW_CONSUMERS, self.behind_ms)
+        return ProgressSummary()
 
 
-def _blocking(suspect: Suspect, otherwise: State) -> State:
+def _blocked_state_or(suspect: Suspect, otherwise: State) -> State:
     return monitoring_pb2.QUEUE_STATE_BLOCKED_KEY if suspect.blocks_key else otherwise
 
 
@@ -285,7 +290,7 @@ class QueueProgress(Generic[KeyT]):
 
     def __init__(self) -> None:
         self._past: dict[KeyT, _Past] = {}
-        self.latest: Mapping[KeyT, Progress] = {}
+        self.latest: Mapping[KeyT, ProgressSummary] = {}
         """The results of the last sample, without idle queues."""
 
     def add(

@@ -25,7 +25,7 @@ from raftmq.node.monitoring.metric_history import INTERVAL_MS
 from raftmq.node.monitoring.queue_ages import READERS, QueueAges
 from raftmq.node.monitoring.queue_backlog import backlog_of
 from raftmq.node.monitoring.queue_history import QueueHistory, QueueLevels
-from raftmq.node.monitoring.queue_progress import Backlog, Progress, QueueProgress, State
+from raftmq.node.monitoring.queue_progress import Backlog, ProgressSummary, QueueProgress, State
 from raftmq.node.monitoring.queue_trends import SAMPLES, Key, QueueSample, QueueTrends
 from raftmq.node.monitoring.stuck_queues import add_progress, settle_state
 from raftmq.node.monitoring.transient_queues import TransientQueues
@@ -132,7 +132,7 @@ class QueueSampler:
                 key = unread.pop()
                 record = image.queue_groups.get(key[0])
                 topic = image.topics.get(self._sampled[key].topic)
-                replica = self._replicas.led.get(GroupId(key[1]))
+                replica = self._replicas.led_replicas.get(GroupId(key[1]))
                 if record is None or topic is None or topic.mirror_source or replica is None:
                     continue
                 with suppress(RaftmqError):  # The unread messages then count as ready.
@@ -168,7 +168,7 @@ class QueueSampler:
         self._readings = {}
         self._read_in = image
         readings: list[_QueueReading] = []
-        for group_id, replica in self._replicas.led.items():
+        for group_id, replica in self._replicas.led_replicas.items():
             cached = before.get(group_id)
             if cached is None or cached[0] != replica.machine.applied_index:
                 cached = replica.machine.applied_index, [self._read(*queue) for queue in self._queues_of(replica)]
@@ -214,7 +214,7 @@ class QueueSampler:
         sample, by topic and group.
         """
         queues = self._controller.image.queue_groups
-        led = self._replicas.led
+        led = self._replicas.led_replicas
         wall_ms = self._clock.wall_ms()
         ages_ms: dict[tuple[str, str], int] = {}
         rows: dict[tuple[str, str], monitoring_pb2.QueueActivity] = {}
@@ -233,7 +233,7 @@ class QueueSampler:
             row.is_busy |= self._is_partitioned(row.topic) and place not in self._deserted
             settle_state(row)
             gauges[place] = row.state, ages_ms[place]
-        for _, row in self.transient.stuck():
+        for _, row in self.transient.stuck_queues():
             gauges[row.topic, row.group] = row.state, row.oldest_age.ToMilliseconds()
         return gauges
 
@@ -276,7 +276,7 @@ class QueueSampler:
             delayed=counts.delayed,
             parked=counts.parked,
             unseen=replica.extents.hidden.visible(counts.frontier, machine.next_offset),
-            parked_lately=self._trends.parked_lately(key, self._sample(key, group)),
+            parked_lately=self._trends.recently_parked(key, self._sample(key, group)),
             open_breakers=int(group.breaker_until > log_tick_now(replica, machine, self._clock)),
             workers=() if group_record.name == AMQP else group.leases.holders,  # nodes lease for AMQP consumers
         )
@@ -293,7 +293,7 @@ class QueueSampler:
                 latest = latest._replace(unattended_ms=0)
             if now.promise.wait_ms != sampled.promise.wait_ms:
                 latest = None
-        add_progress(part, latest or Progress(), partition)
+        add_progress(part, latest or ProgressSummary(), partition)
         return part
 
     def _add_consumers(self, rows: dict[tuple[str, str], monitoring_pb2.QueueActivity]) -> None:
@@ -340,7 +340,7 @@ class QueueSampler:
     def _sample(self, key: Key, group: QueueGroup) -> QueueSample:
         parked = len(group.parked.offsets)
         recent = list[int]()
-        if not self._trends.knows(key):
+        if not self._trends.is_tracked(key):
             now_ms = self._clock.wall_ms()
             letters = map(group.parked.get, islice(group.offsets_in(RecordState.PARKED), LETTERS_DATED))
             ages = ((now_ms - letter.wall_ms) // INTERVAL_MS for letter in letters if letter is not None)

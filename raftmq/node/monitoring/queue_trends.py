@@ -42,9 +42,9 @@ class QueueTrends:
                 parked.extend(sample.parked - sum(age < ago for age in sample.recent) for ago in range(SAMPLES, 0, -1))
             parked.append(sample.parked)
 
-    def knows(self, key: Key) -> bool:
+    def is_tracked(self, key: Key) -> bool:
         return key in self._parked
 
-    def parked_lately(self, key: Key, now: QueueSample) -> int:
+    def recently_parked(self, key: Key, now: QueueSample) -> int:
         parked = self._parked.get(key)
         return len(now.recent) if parked is None else max(0, now.parked - min(parked))

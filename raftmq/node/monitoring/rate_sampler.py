@@ -10,7 +10,7 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 
 from raftmq.common.auth.acl_rules import Resource
-from raftmq.common.auth.permissions import Sees, everything
+from raftmq.common.auth.permissions import Sees, allow_everything
 from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.histogram import Spread
 from raftmq.common.ids import GroupId
@@ -27,7 +27,7 @@ from raftmq.node.coordinator.group_coordinator import Coordinator
 from raftmq.node.io_interfaces import Clock
 from raftmq.node.monitoring.alerts import note
 from raftmq.node.monitoring.group_diagnostics import BEHIND_MS, is_stuck
-from raftmq.node.monitoring.metric_history import INTERVAL_MS, History
+from raftmq.node.monitoring.metric_history import INTERVAL_MS, MetricHistory
 from raftmq.node.monitoring.queue_sampler import QueueSampler
 from raftmq.node.partition.leader.append import Flow, Traffic
 from raftmq.node.partition.local_partitions import LocalPartitions
@@ -84,7 +84,7 @@ class Activity:
         connections: ConnectionTable | None = None,
         local_queues: LocalQueues | None = None,
     ) -> None:
-        self.history = History()
+        self.history = MetricHistory()
         self._connections = connections or ConnectionTable(Scheduler())
         self.queues = QueueSampler(replicas, local_partitions, controller, clock, self._connections, local_queues)
         self.measure = measure
@@ -162,7 +162,7 @@ class Activity:
 
     # -- lists -------------------------------------------------------------------------------------------------------
 
-    def topics(self, names: Sequence[str] = (), sees: Sees = everything) -> list[monitoring_pb2.TopicActivity]:
+    def topics(self, names: Sequence[str] = (), sees: Sees = allow_everything) -> list[monitoring_pb2.TopicActivity]:
         """Return the statistics of the topics for which this node leads a partition or coordinates a lagging consumer
         group.
 
@@ -175,7 +175,7 @@ class Activity:
             topic = image.topics.get(name)
             if topic is None:
                 continue
-            led = [group for part in topic.partitions if (group := self._led(part.group)) is not None]
+            led = [group for part in topic.partitions if (group := self._led_replica(part.group)) is not None]
             if topic.kind is not TopicKind.RECORDS or not (led or name in behind):
                 continue
             rates = self.rates.get(name, Rates(0, 0, 0, 0))
@@ -197,7 +197,7 @@ class Activity:
             activities.append(message)
         return activities
 
-    def groups(self, sees: Sees = everything) -> list[monitoring_pb2.GroupActivity]:
+    def groups(self, sees: Sees = allow_everything) -> list[monitoring_pb2.GroupActivity]:
         """Return the members, lag and progress of the consumer groups that this node coordinates. Lag counts only in
         the topics that the caller may see, according to the predicate `sees`.
         """
@@ -218,7 +218,7 @@ class Activity:
             activities.append(message)
         return activities
 
-    def short(self) -> monitoring_pb2.ShortPartitions:
+    def under_replicated(self) -> monitoring_pb2.ShortPartitions:
         """Return the partitions that this node leads and that are under-replicated or have too few in-sync replicas to
         accept writes.
         """
@@ -233,7 +233,7 @@ class Activity:
                     note(short_partitions.under_replicated, *place)
         return short_partitions
 
-    def _led(self, group_id: GroupId) -> Replica | None:
+    def _led_replica(self, group_id: GroupId) -> Replica | None:
         group = self._replicas.group(group_id)
         return group if group is not None and group.is_leader else None
 

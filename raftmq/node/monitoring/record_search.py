@@ -20,7 +20,7 @@ from raftmq.core.records.state_machine import TopicKind
 from raftmq.errors import InvalidArgument, PermissionDenied, RaftmqError, Unimplemented
 from raftmq.node.broker.dispatch.deadlines import CallContext
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
-from raftmq.node.broker.dispatch.fan_out import Answers, answered, fan_out, partial
+from raftmq.node.broker.dispatch.fan_out import Answers, fan_out, partial_results, successful_responses
 from raftmq.node.broker.dispatch.method_table import MethodHandler, Target, unary
 from raftmq.node.broker.dispatch.request_validation import OFFSET_MAX, expect_at_most, timestamp_ms
 from raftmq.node.broker.fetch import unpack
@@ -90,7 +90,7 @@ class SearchMethods:
         self, request: broker_pb2.ListOffsetsRequest, context: CallContext
     ) -> dict[int, broker_pb2.PartitionOffsets]:
         request.as_far_as_known = True
-        answer = await self._dispatcher.call(rpc_methods.LIST_OFFSETS, request, context.narrowed(BOUNDS_MS))
+        answer = await self._dispatcher.call(rpc_methods.LIST_OFFSETS, request, context.with_time_limit(BOUNDS_MS))
         return {part.partition: part for part in answer.partitions}
 
     async def _ranges(
@@ -141,10 +141,10 @@ class SearchMethods:
                 return await self._scan_by_fetching(asked.search, context)
             return answer
 
-        def heard(answers: Answers[Range, Scanned]) -> list[Scanned]:
-            return answered(partial(answers))
+        def successful_scans(answers: Answers[Range, Scanned]) -> list[Scanned]:
+            return successful_responses(partial_results(answers))
 
-        return await fan_out(ranges, ask, heard)
+        return await fan_out(ranges, ask, successful_scans)
 
     # -- a partition -------------------------------------------------------------------------------------------------
 
@@ -186,7 +186,7 @@ class SearchMethods:
             )
             return await self._dispatcher.call(rpc_methods.FETCH, request, context)
 
-        return await Scan(search, read, _deadline(context.narrowed(SEARCH_MS))).run()
+        return await Scan(search, read, _deadline(context.with_time_limit(SEARCH_MS))).run()
 
     # -- all topics --------------------------------------------------------------------------------------------------
 
@@ -195,7 +195,10 @@ class SearchMethods:
     ) -> monitoring_pb2.FindKeyResponse:
         if not request.key:
             raise InvalidArgument("is required", field="key")
-        context, sees = replace(context.narrowed(SEARCH_MS), forwarded=False), self._dispatcher.sees(context.caller)
+        context, sees = (
+            replace(context.with_time_limit(SEARCH_MS), forwarded=False),
+            self._dispatcher.visibility_filter(context.caller),
+        )
         waiting = [
             topic
             for name, topic in sorted(self._view.image.topics.items(), reverse=True)

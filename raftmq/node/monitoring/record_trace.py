@@ -103,10 +103,10 @@ class RecordTrace:
                 if lease.ends > entry.log_tick:
                     lease.ends = max(lease.ends, entry.log_tick + op.lease_ms)
             case Settle() if self.offset in op.offsets and op.group in self.leases_ms:
-                self._settled(op, entry)
+                self._trace_settlement(op, entry)
             case Reserve() if self.offset in op.offsets and op.group in self.leases_ms:
                 ack = Settle(op.group, op.lease, op.secret, SettleKind.ACK, (self.offset,), reason=IN_TRANSACTION)
-                self._settled(ack, entry)
+                self._trace_settlement(ack, entry)
             case Redrive() if self.offset in op.offsets:
                 self._add(entry, op.group, monitoring_pb2.RECORD_EVENT_KIND_REDRIVEN)
             case Cancel() if self.offset == op.offset:
@@ -118,7 +118,7 @@ class RecordTrace:
     def last_detail(self, group: int) -> str:
         return next((detail for _, queue, _, _, detail in reversed(self.events) if queue == group), "")
 
-    def _settled(self, op: Settle, entry: LogEntry) -> None:
+    def _trace_settlement(self, op: Settle, entry: LogEntry) -> None:
         lease = self._leases.get(op.secret)
         worker = "" if lease is None else lease.worker
         if lease is not None and not lease.reported:
@@ -202,10 +202,10 @@ def state_of(machine: PartitionMachine, queue: QueueId, offset: int, now: tuple[
     if offset >= group.frontier:
         return "ready: no consumer has received it yet"
     state = next((state for state in OPEN_STATES if next(group.offsets_in(state, offset), None) == offset), None)
-    return "done" if state is None else _described(group, state, offset, now)
+    return "done" if state is None else _describe_delivery_state(group, state, offset, now)
 
 
-def _described(group: QueueGroup, state: RecordState, offset: int, now: tuple[int, int]) -> str:
+def _describe_delivery_state(group: QueueGroup, state: RecordState, offset: int, now: tuple[int, int]) -> str:
     (peeked,) = describe(group, state, [offset], now)
     left_s = (peeked.remaining_ms or 0) // 1000
     tried = f"; {peeked.failures} of {peeked.attempts} attempts failed" * (peeked.failures > 0)

@@ -49,11 +49,11 @@ def saturation(scheduler: Scheduler, budget: MemoryBudget) -> cluster_pb2.Satura
     named = {user: by_user[user] for user, taken in loads if taken >= NEGLIGIBLE * loads[0][1]}
     users = [
         cluster_pb2.UserLoad(
-            user=_plain(user),
+            user=_sanitize_name(user),
             time_share=sum(used_s.get(client, 0.0) for client in clients) / total_s,
             reserved_bytes=sum(held_bytes.get(client, 0) for client in clients),
             connections=len(clients),
-            busiest_connection=_plain(max(clients, key=load).connection),
+            busiest_connection=_sanitize_name(max(clients, key=load).connection),
             can_have_quota=is_client_id(user),
         )
         for user, clients in named.items()
@@ -68,7 +68,7 @@ def _waits_ms(scheduler: Scheduler, budget: MemoryBudget) -> tuple[int, int]:
     return cpu_wait_ms, int(1000 * memory_wait_s) if memory_wait_s >= MEMORY_WAIT_S else 0
 
 
-def _plain(name: str) -> str:
+def _sanitize_name(name: str) -> str:
     """Truncate a name that a client chose, and replace the characters that could control a terminal."""
     if len(name) > NAME_MAX:
         name = name[: NAME_MAX - 1] + "\N{HORIZONTAL ELLIPSIS}"

@@ -41,7 +41,7 @@ class AllNodes:
         async def ask(node: NodeId) -> ResponseT | None:
             part: Any = deepcopy(request)
             part.node_id = node
-            part_context = CallContext.starting(context.within(PART_MS), caller, wait_for_leader=False)
+            part_context = CallContext.for_new_call(context.cap_to_remaining(PART_MS), caller, wait_for_leader=False)
             try:
                 return await self._dispatcher.call(method, part, part_context)
             except RaftmqError:
@@ -50,7 +50,7 @@ class AllNodes:
         responses = await asyncio.gather(*map(ask, self._nodes.with_me()))
         return [response for response in responses if response is not None]
 
-    def missing(self, parts: Iterable[Any]) -> list[NodeId]:
+    def nodes_without_response(self, parts: Iterable[Any]) -> list[NodeId]:
         """Return the cluster nodes for which `parts` contains no response."""
         responded = {part.header.node_id for part in parts}
         nodes = self._view.image.nodes

@@ -41,7 +41,7 @@ from raftmq.node.monitoring import (
     settings_schema,
 )
 from raftmq.node.monitoring.diagnostics import Explanation
-from raftmq.node.monitoring.hanging_transactions import Position, find_holding
+from raftmq.node.monitoring.hanging_transactions import BlockedPosition, find_holding
 from raftmq.node.monitoring.overview import LEVELS, ClusterSnapshots, node_overviews, notices, overview
 from raftmq.node.monitoring.queue_history import QueueLevels
 from raftmq.node.monitoring.queue_sampler import add_queue
@@ -155,7 +155,7 @@ class MonitoringService:
     ) -> monitoring_pb2.ListConcernsResponse:
         response = monitoring_pb2.ListConcernsResponse(header=self._view.controller_header())
         if request.node_id:
-            response.short.CopyFrom(self._activity.short())
+            response.short.CopyFrom(self._activity.under_replicated())
             return response
         (snapshot, leaderless), parts, groups, (queues, transient, _), transactions = await asyncio.gather(
             self._node_snapshot(),
@@ -172,9 +172,9 @@ class MonitoringService:
             [
                 *alerts.of_nodes(snapshot),
                 *alerts.of_partitions(leaderless, [part.short for part in parts]),
-                *alerts.of_groups(group for part in groups for group in part.groups),
-                *alerts.of_queues([*queues, *transient]),
-                *alerts.of_transactions(transactions),
+                *alerts.consumer_group_alerts(group for part in groups for group in part.groups),
+                *alerts.queue_alerts([*queues, *transient]),
+                *alerts.transaction_alerts(transactions),
             ]
         )
         response.total = len(concerns)
@@ -211,8 +211,8 @@ class MonitoringService:
 
     async def _open_transactions(self, context: CallContext) -> Sequence[transactions_pb2.TransactionListing]:
         request = transactions_pb2.ListTransactionsRequest(states=[transactions_pb2.TRANSACTION_STATE_OPEN])
-        part_context = CallContext.starting(
-            context.within(PART_MS), self._all_nodes.caller(context), wait_for_leader=False
+        part_context = CallContext.for_new_call(
+            context.cap_to_remaining(PART_MS), self._all_nodes.caller(context), wait_for_leader=False
         )
         try:
             answer = await self._dispatcher.call(rpc_methods.LIST_TRANSACTIONS, request, part_context)
@@ -225,10 +225,10 @@ class MonitoringService:
     ) -> monitoring_pb2.DescribeSettingsResponse:
         if request.of_queue_groups:
             group = QueueGroupMethods(self._view).group(request.topic, request.group) if request.group else None
-            settings = settings_schema.described(QUEUE_GROUP_SETTINGS, group and group.settings)
+            settings = settings_schema.describe_settings(QUEUE_GROUP_SETTINGS, group and group.settings)
         else:
             topic = self._view.topic(request.topic) if request.topic else None
-            settings = settings_schema.described(TOPIC_SETTINGS, topic and topic.settings)
+            settings = settings_schema.describe_settings(TOPIC_SETTINGS, topic and topic.settings)
         return monitoring_pb2.DescribeSettingsResponse(header=self._view.controller_header(), settings=settings)
 
     # -- lists -------------------------------------------------------------------------------------------------------
@@ -237,7 +237,7 @@ class MonitoringService:
         self, request: monitoring_pb2.ListTopicActivityRequest, context: CallContext
     ) -> monitoring_pb2.ListTopicActivityResponse:
         response = monitoring_pb2.ListTopicActivityResponse(header=self._view.controller_header())
-        sees = self._dispatcher.sees(context.caller)
+        sees = self._dispatcher.visibility_filter(context.caller)
         if request.node_id:
             response.topics.extend(self._activity.topics(request.topics, sees))
             return response
@@ -258,12 +258,12 @@ class MonitoringService:
         part = monitoring_pb2.ListTopicActivityRequest()
         is_by_name = request.sort_by == "topic" or not (request.sort_by or request.order)
         if is_by_name:
-            names = paging.cut(request, names[::-1] if request.sort_by and request.descending else names)
+            names = paging.slice_page(request, names[::-1] if request.sort_by and request.descending else names)
         if is_by_name or len(names) <= paging.ROWS_MAX < len(image.topics):
             part.topics.extend(names)  # so that a page costs the same however many topics there are
         rows = {name: self._topic_row(image.topics[name]) for name in names}
         parts = await self._all_nodes.call(rpc_methods.LIST_TOPIC_ACTIVITY, part, context) if names else []
-        response.silent_node_ids.extend(self._all_nodes.missing(parts) if names else ())
+        response.silent_node_ids.extend(self._all_nodes.nodes_without_response(parts) if names else ())
         for answer in parts:
             for activity in answer.topics:
                 if activity.topic in rows:
@@ -291,11 +291,11 @@ class MonitoringService:
     ) -> monitoring_pb2.ListGroupActivityResponse:
         response = monitoring_pb2.ListGroupActivityResponse(header=self._view.controller_header())
         if request.node_id:
-            response.groups.extend(self._activity.groups(self._dispatcher.sees(context.caller)))
+            response.groups.extend(self._activity.groups(self._dispatcher.visibility_filter(context.caller)))
             return response
         paging.check(request, monitoring_pb2.GroupActivity)
         parts = await self._all_nodes.call(rpc_methods.LIST_GROUP_ACTIVITY, request, context)
-        response.silent_node_ids.extend(self._all_nodes.missing(parts))
+        response.silent_node_ids.extend(self._all_nodes.nodes_without_response(parts))
         wanted = request.name_contains.lower()
         rows = [group for part in parts for group in part.groups if wanted in group.group.lower()]
         rows = [group for group in rows if not request.topic or request.topic in group.topics]
@@ -311,9 +311,11 @@ class MonitoringService:
         response = monitoring_pb2.ListQueueActivityResponse(header=self._view.controller_header())
         if request.node_id:
             queues = self._activity.queues
-            sees = self._dispatcher.sees(context.caller)
+            sees = self._dispatcher.visibility_filter(context.caller)
             response.queues.extend(queues.rows(request.topic))
-            transient = queues.transient.named(request.topic) if request.topic else queues.transient.stuck()
+            transient = (
+                queues.transient.find_by_name(request.topic) if request.topic else queues.transient.stuck_queues()
+            )
             response.transient_queues.extend(row for topic, row in transient if sees(Resource.TOPIC, topic))
             return response
         paging.check(request, monitoring_pb2.QueueActivity)
@@ -334,7 +336,7 @@ class MonitoringService:
         the nodes that did not respond.
         """
         wanted = request.name_contains.lower()
-        sees = self._dispatcher.sees(context.caller)
+        sees = self._dispatcher.visibility_filter(context.caller)
         image = self._view.image
         topics = {topic.topic_id: topic for name, topic in image.topics.items() if request.topic in ("", name)}
         rows: dict[tuple[str, str], monitoring_pb2.QueueActivity] = {}
@@ -367,11 +369,11 @@ class MonitoringService:
             del row.workers[:]
             settle_state(row)
         transient = [queue for part in parts for queue in part.transient_queues]
-        return list(rows.values()), transient, self._all_nodes.missing(parts)
+        return list(rows.values()), transient, self._all_nodes.nodes_without_response(parts)
 
     async def _queues_as_node(self, topic: str) -> list[monitoring_pb2.QueueActivity]:
         request = monitoring_pb2.ListQueueActivityRequest(topic=topic)
-        return (await self._queues(request, CallContext.starting(PART_MS, NODE)))[0]
+        return (await self._queues(request, CallContext.for_new_call(PART_MS, NODE)))[0]
 
     def _dead_letter_sources(self, topic: str, sees: Sees) -> list[monitoring_pb2.DeadLetterSource]:
         """Return the first few work queues (queue groups) that send their dead letters to `topic`, among those that the
@@ -397,7 +399,7 @@ class MonitoringService:
     async def explain(
         self, request: monitoring_pb2.ExplainRequest, context: CallContext
     ) -> monitoring_pb2.ExplainResponse:
-        explanation = await self._explained(request, context)
+        explanation = await self._build_explanation(request, context)
         diagnostics.link_runbook(explanation, request.WhichOneof("subject"))
         is_cut_off = bool(self._dispatcher.connections.rejection) or self._dispatcher.has_lost_quorum(CONTROLLER_GROUP)
         if is_cut_off:
@@ -411,9 +413,9 @@ class MonitoringService:
             is_cut_off=is_cut_off,
         )
 
-    async def _explained(self, request: monitoring_pb2.ExplainRequest, context: CallContext) -> Explanation:
+    async def _build_explanation(self, request: monitoring_pb2.ExplainRequest, context: CallContext) -> Explanation:
         dispatcher = self._dispatcher
-        call_context = CallContext.starting(context.within(LIMIT_MS), self._all_nodes.caller(context))
+        call_context = CallContext.for_new_call(context.cap_to_remaining(LIMIT_MS), self._all_nodes.caller(context))
         match request.WhichOneof("subject"):
             case "partition":
                 wanted = request.partition
@@ -421,9 +423,9 @@ class MonitoringService:
                 snapshot = await self._snapshot()
                 for topic in snapshot.cluster.topics:
                     if topic.name == wanted.topic and wanted.partition < len(topic.partitions):
-                        sees = dispatcher.sees(context.caller)
+                        sees = dispatcher.visibility_filter(context.caller)
                         state = diagnostics.explain_partition(snapshot, topic, topic.partitions[wanted.partition], sees)
-                        at = Position(wanted.topic, wanted.partition)
+                        at = BlockedPosition(wanted.topic, wanted.partition)
                         return (
                             await self._explain_blocking_transaction(state, [at], call_context)
                             if state.level is Level.HEALTHY
@@ -437,7 +439,7 @@ class MonitoringService:
                 asked = groups_pb2.DescribeConsumerGroupRequest(group=request.group)
                 group = await dispatcher.call(rpc_methods.DESCRIBE_CONSUMER_GROUP, asked, call_context)
                 state = group_diagnostics.explain_group(group, self._clock.wall_ms())
-                behind = group_diagnostics.standing(group) if group.members else ()
+                behind = group_diagnostics.most_lagging_positions(group) if group.members else ()
                 return (
                     await self._explain_blocking_transaction(state, behind, call_context)
                     if state.level is Level.DEGRADED
@@ -450,14 +452,14 @@ class MonitoringService:
                 if transient and asked_queue.topic and asked_queue.group == AMQP:
                     return group_diagnostics.explain_transient_queue(transient[0])
                 queue = await dispatcher.call(rpc_methods.DESCRIBE_GROUP, asked_queue, call_context)
-                sources = self._dead_letter_sources(request.queue.topic, dispatcher.sees(context.caller))
+                sources = self._dead_letter_sources(request.queue.topic, dispatcher.visibility_filter(context.caller))
                 is_leased = any(part.leased for part in queue.partitions)
                 held_ms = await self._oldest_unacknowledged_ms(request.queue, context) if is_leased else 0
                 activity = next((row for row in rows if row.group == asked_queue.group), None)
                 state = group_diagnostics.explain_queue(
                     queue, sources, held_ms, activity, await self._failures(queue, context)
                 )
-                unseen = group_diagnostics.unseen(queue)
+                unseen = group_diagnostics.unread_positions(queue)
                 return (
                     await self._explain_blocking_transaction(state, unseen, call_context)
                     if state.level is Level.DEGRADED
@@ -489,7 +491,7 @@ class MonitoringService:
             state=queue_pb2.MESSAGE_STATE_DELAYED,
             max_messages=min(worst.delayed, FAILURES_SAMPLED),
         )
-        call_context = CallContext.starting(context.within(LIMIT_MS), NODE)
+        call_context = CallContext.for_new_call(context.cap_to_remaining(LIMIT_MS), NODE)
         response = await self._dispatcher.call(rpc_methods.PEEK, request, call_context)
         return max((message.failures for message in response.messages), default=0)
 
@@ -499,12 +501,12 @@ class MonitoringService:
         The lookup uses the node's own permissions, and the result identifies no client.
         """
         request = connections_pb2.ListConnectionsRequest(topic=queue.topic, group=queue.group, limit=1)
-        call_context = CallContext.starting(context.within(LIMIT_MS), NODE)
+        call_context = CallContext.for_new_call(context.cap_to_remaining(LIMIT_MS), NODE)
         response = await self._dispatcher.call(rpc_methods.LIST_CONNECTIONS, request, call_context)
         return max((row.oldest_unacknowledged.ToMilliseconds() for row in response.connections), default=0)
 
     async def _explain_blocking_transaction(
-        self, state: Explanation, positions: Sequence[Position], context: CallContext
+        self, state: Explanation, positions: Sequence[BlockedPosition], context: CallContext
     ) -> Explanation:
         """If a long-running transaction blocks consumers at `positions`, return a diagnosis that explains it. Otherwise
         return the existing diagnosis, `state`.
@@ -581,11 +583,11 @@ class MonitoringService:
         The time of reading is unknown, because only the time of a group's latest commit is stored.
         """
         dispatcher = self._dispatcher
-        call_context = CallContext.starting(context.within(PART_MS), context.caller)
+        call_context = CallContext.for_new_call(context.cap_to_remaining(PART_MS), context.caller)
         listing = groups_pb2.ListConsumerGroupsRequest()
         wanted = groups_pb2.TopicPartitions(topic=request.topic, partitions=[request.partition])
 
-        async def committed(name: str) -> Iterable[groups_pb2.CommittedOffset]:
+        async def fetch_committed(name: str) -> Iterable[groups_pb2.CommittedOffset]:
             asked = groups_pb2.FetchOffsetsRequest(group=name, topics=[wanted])
             try:
                 answer = await dispatcher.call(rpc_methods.FETCH_OFFSETS, asked, call_context)
@@ -598,7 +600,7 @@ class MonitoringService:
         except RaftmqError:
             return ()  # the trace is still useful without the coordinators
         names = [group.group for group in listed.groups[:GROUPS_ASKED]]
-        offsets_by_group = zip(names, await asyncio.gather(*map(committed, names)), strict=True)
+        offsets_by_group = zip(names, await asyncio.gather(*map(fetch_committed, names)), strict=True)
         kind = monitoring_pb2.RECORD_EVENT_KIND_READ
         events = [
             record_trace.event(appended_ms, kind, name, detail=f"has since committed offset {part.offset}")

@@ -8,7 +8,7 @@ from raftmq.common.settings_schema import Kind, Schema
 from raftmq.v1 import monitoring_pb2
 
 
-def described(schema: Schema[Any], settings: object | None) -> list[monitoring_pb2.SettingDescription]:
+def describe_settings(schema: Schema[Any], settings: object | None) -> list[monitoring_pb2.SettingDescription]:
     """Describe the options of `schema` with their values in `settings`, or with their defaults if it is None."""
     return [
         monitoring_pb2.SettingDescription(

@@ -7,8 +7,8 @@ from typing import NamedTuple
 
 from raftmq.core.metadata.cross_protocol_queues import AMQP
 from raftmq.core.metadata.policy_definitions import ALERT_AFTER
-from raftmq.health.assessment import count, duration
-from raftmq.node.monitoring.queue_progress import Progress
+from raftmq.health.assessment import count, format_duration
+from raftmq.node.monitoring.queue_progress import ProgressSummary
 from raftmq.v1 import monitoring_pb2
 
 Step = tuple[str, str]
@@ -24,7 +24,7 @@ class Cause(NamedTuple):
     steps: list[Step]
 
 
-def add_progress(row: monitoring_pb2.QueueActivity, latest: Progress, partition: int) -> None:
+def add_progress(row: monitoring_pb2.QueueActivity, latest: ProgressSummary, partition: int) -> None:
     """Fill in what the samples of one partition show. `settle_state` completes the row."""
     row.state = latest.state
     row.redelivered_per_s = latest.redelivered_per_s
@@ -96,7 +96,7 @@ def cause_of(row: monitoring_pb2.QueueActivity) -> Cause | None:
             return Cause(True, "has a blocked ordering key", f"{why}, and it blocks the messages with its key", steps)
         case monitoring_pb2.QUEUE_STATE_TOO_FEW_CONSUMERS:
             left = count(backlog + row.leased, "message")
-            oldest = duration(row.oldest_age.ToMilliseconds())
+            oldest = format_duration(row.oldest_age.ToMilliseconds())
             why = f"messages arrive faster than they are finished: the backlog is {left}, the oldest {oldest} old{lost}"
             steps = [("add consumers, or make them faster", consumers), _allow_longer(row)]
             return Cause(False, "has too few consumers", why, steps)

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import NamedTuple
 
 from raftmq.core.metadata.cross_protocol_queues import AMQP
-from raftmq.node.monitoring.queue_progress import Backlog, Progress, QueueProgress
+from raftmq.node.monitoring.queue_progress import Backlog, ProgressSummary, QueueProgress
 from raftmq.node.monitoring.stuck_queues import add_progress, settle_state
 from raftmq.v1 import monitoring_pb2
 
@@ -45,7 +45,7 @@ class TransientQueues:
             if key in before
         }
 
-    def stuck(self) -> Iterator[tuple[str, monitoring_pb2.QueueActivity]]:
+    def stuck_queues(self) -> Iterator[tuple[str, monitoring_pb2.QueueActivity]]:
         """Yield the queues that were stuck at the last sample, each with the name to which ACLs apply."""
         for key, latest in self._progress.latest.items():
             if latest.unattended_ms or latest.state != monitoring_pb2.QUEUE_STATE_HEALTHY:
@@ -53,8 +53,8 @@ class TransientQueues:
                 if row.state != monitoring_pb2.QUEUE_STATE_HEALTHY:
                     yield key[0], row
 
-    def named(self, topic: str) -> list[tuple[str, monitoring_pb2.QueueActivity]]:
-        """Return the queue with this name, if there is one, in the form of `stuck`."""
+    def find_by_name(self, topic: str) -> list[tuple[str, monitoring_pb2.QueueActivity]]:
+        """Return the queue with this name, if there is one, in the form of `stuck_queues`."""
         return [(topic, self._row(sample)) for sample in self.read(topic)]
 
     def _row(self, sample: TransientSample) -> monitoring_pb2.QueueActivity:
@@ -69,6 +69,6 @@ class TransientQueues:
             acknowledged_per_s=self._acknowledged_per_s.get(key, 0.0),
         )
         row.oldest_age.FromMilliseconds(sample.oldest_ms)
-        add_progress(row, self._progress.latest.get(key, Progress()), 0)
+        add_progress(row, self._progress.latest.get(key, ProgressSummary()), 0)
         settle_state(row)
         return row

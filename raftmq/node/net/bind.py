@@ -63,11 +63,11 @@ def listen(server: aio.Server, address: str, credentials: grpc.ServerCredentials
             return int(server.add_insecure_port(address))
         return int(server.add_secure_port(address, credentials))
     except RuntimeError:
-        number = _reason(address)
+        number = _bind_errno(address)
         raise OSError(number, f"cannot listen on {address}: {os.strerror(number)}") from None
 
 
-def _reason(address: str) -> int:
+def _bind_errno(address: str) -> int:
     """Return the ``errno`` for binding to `address`, which gRPC writes only to its own log."""
     host, _, port = address.rpartition(":")
     family = socket.AF_INET6 if ":" in host else socket.AF_INET

@@ -96,7 +96,7 @@ class CallQueue:
         A call that has no room to wait is started, so that the interceptor can reject it.
         """
         is_backlog = bool(self._slots.unstarted or not self._starts_left)
-        if (not is_backlog and self._slots.used < FEW_CALLS) or not self._slots.has_room_to_wait():
+        if (not is_backlog and self._slots.used_slots < FEW_CALLS) or not self._slots.has_room_to_wait():
             self._starts_left = max(0, self._starts_left - 1)
             if not self._starts_left:
                 self._start_soon()
@@ -120,19 +120,19 @@ class CallQueue:
 
     def _take(self) -> _Call:
         source, call = self._ready.take()
-        self._ready.served(source, START_COST_S)
+        self._ready.charge_step(source, START_COST_S)
         return call
 
     def _fill_window(self, source: _Source) -> None:
         window = max(WINDOW_MIN, min(WINDOW, ALL_WINDOWS // len(self._sources)))
         while source.held and source.in_window < window:
             start, since_s = source.held.popleft()
-            call = _Call(source, start, asyncio.get_running_loop().time() - since_s, self._left_window)
+            call = _Call(source, start, asyncio.get_running_loop().time() - since_s, self._on_left_window)
             source.in_window += 1
             self._ready.add(source.key[0].rpartition(":")[0], source, call)
             self._start_soon()
 
-    def _left_window(self, source: _Source) -> None:
+    def _on_left_window(self, source: _Source) -> None:
         source.in_window -= 1
         self._fill_window(source)
         if not source.in_window:

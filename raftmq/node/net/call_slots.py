@@ -38,20 +38,20 @@ class CallSlots:
         self._rejections = RejectionLimit(REJECTIONS_PER_S)
 
     @property
-    def used(self) -> int:
+    def used_slots(self) -> int:
         return self._limit - self._slots.free
 
     @property
-    def waiting(self) -> int:
+    def waiting_calls(self) -> int:
         """The calls that wait for their start or for a slot. Their requests are not read yet."""
         return self.unstarted + self._slots.waiting
 
     @property
     def _is_memory_short(self) -> bool:
-        return self._budget is not None and self._budget.allowed < self._budget.capacity * FREE_MEMORY_MIN
+        return self._budget is not None and self._budget.allowed_bytes < self._budget.capacity * FREE_MEMORY_MIN
 
     def has_room_to_wait(self) -> bool:
-        return self.waiting < WAITING_FACTOR * self._limit and not self._is_memory_short
+        return self.waiting_calls < WAITING_FACTOR * self._limit and not self._is_memory_short
 
     def check_total(self, unidentified: int) -> None:
         """Raise Overloaded if even a user with few calls gets no slot. `unidentified` calls are being authenticated.
@@ -59,9 +59,9 @@ class CallSlots:
         Raises ShuttingDown after ``end_waits``.
         """
         if self._is_ended:
-            raise _shutting_down()
+            raise _shutting_down_error()
         if unidentified - self._slots.free >= self._limit // 2:
-            raise self._overloaded()
+            raise self._overloaded_error()
 
     def take(self, user: str) -> bool:
         """Take a slot if that needs no wait, and return whether it was taken."""
@@ -78,14 +78,14 @@ class CallSlots:
         Methods take turns as users do, so that acknowledgements do not wait behind their own user's flood.
         """
         if self._is_memory_short:
-            self._slots.reject(1, self._overloaded)  # so a flood that goes on frees the memory of those that wait
+            self._slots.reject(1, self._overloaded_error)  # so a flood that goes on frees the memory of those that wait
         elif not self._rejections.may_reject() and self.has_room_to_wait():
             with suppress(TimeoutError):
                 async with asyncio.timeout(WAIT_MAX_S):
                     await self._slots.acquire((user, method))
                 self._by_user[user] = self._by_user.get(user, 0) + 1
                 return
-        raise self._overloaded()
+        raise self._overloaded_error()
 
     def release(self, user: str, method: str) -> None:
         if left := self._by_user.pop(user) - 1:
@@ -101,11 +101,11 @@ class CallSlots:
 
     def end_waits(self) -> None:
         self._is_ended = True
-        self._slots.reject(self._slots.waiting, _shutting_down)
+        self._slots.reject(self._slots.waiting, _shutting_down_error)
 
-    def _overloaded(self) -> Overloaded:
+    def _overloaded_error(self) -> Overloaded:
         return Overloaded(f"{self._limit} calls are already in flight on this node", retry_after_ms=RETRY_AFTER_MS)
 
 
-def _shutting_down() -> ShuttingDown:
+def _shutting_down_error() -> ShuttingDown:
     return ShuttingDown("this node is shutting down: connect to another node")

@@ -59,15 +59,15 @@ Behaviour = Callable[[Any, Context], Awaitable[Any]]
 Parse = Callable[[bytes], Any]
 
 
-class Admitted(NamedTuple):
+class AdmittedCaller(NamedTuple):
     user: str
     """The name under which the caller's calls are counted."""
     is_trusted: bool
     """Whether the caller's streams may stay idle indefinitely."""
 
 
-ANONYMOUS = Admitted("", is_trusted=True)
-_AdmittedBehaviour = Callable[[Admitted, Context], Awaitable[Any]]
+ANONYMOUS = AdmittedCaller("", is_trusted=True)
+_AdmittedBehaviour = Callable[[AdmittedCaller, Context], Awaitable[Any]]
 
 
 @dataclass(frozen=True)
@@ -111,7 +111,7 @@ class CallInterceptor(aio.ServerInterceptor):  # type: ignore[type-arg]  # canno
         self,
         counts: CallCounts,
         limits: CallLimits,
-        admit: Callable[[str, Context], Awaitable[Admitted]] | None = None,
+        admit: Callable[[str, Context], Awaitable[AdmittedCaller]] | None = None,
         budget: MemoryBudget | None = None,
         scheduler: Scheduler | None = None,
     ) -> None:
@@ -121,13 +121,15 @@ class CallInterceptor(aio.ServerInterceptor):  # type: ignore[type-arg]  # canno
         self._unidentified = 0
         self.slots = CallSlots(limits.calls, budget)
         self.queue = CallQueue(self.slots)
-        self._arrivals = Arrivals(limits.message_bytes, limits.arrival_s, budget, lambda: self.slots.waiting, scheduler)
+        self._arrivals = Arrivals(
+            limits.message_bytes, limits.arrival_s, budget, lambda: self.slots.waiting_calls, scheduler
+        )
         self._wrapped: dict[str, tuple[Handler, Handler]] = {}
 
     @property
     def in_flight(self) -> int:
         """Calls that have begun and not ended, except those that wait for a slot."""
-        return self._unidentified + self.slots.used
+        return self._unidentified + self.slots.used_slots
 
     async def intercept_service(
         self,
@@ -137,7 +139,7 @@ class CallInterceptor(aio.ServerInterceptor):  # type: ignore[type-arg]  # canno
         handler = await continuation(handler_call_details)
         method = handler_call_details.method
         if not handler:  # None for an unknown method, despite the type stubs
-            return self._unknown(method)
+            return self._unknown_method_handler(method)
         cached = self._wrapped.get(method)
         if cached is None or cached[0] is not handler:
             cached = self._wrapped[method] = (handler, self._wrap(method, handler))
@@ -150,25 +152,25 @@ class CallInterceptor(aio.ServerInterceptor):  # type: ignore[type-arg]  # canno
         kind = next(kind for kind in _KINDS if getattr(handler, kind) is not None)
         behaviour = cast(Behaviour, getattr(handler, kind))
         if inspect.isasyncgenfunction(behaviour):
-            behaviour = _written(behaviour)
+            behaviour = _as_writing_handler(behaviour)
         parse = handler.request_deserializer or bytes
         asks, answers = kind.split("_")
         received = self._one_request if asks == "unary" else self._requests
-        admitted = self._limited(method, received(method, behaviour, parse))
+        admitted = self._with_admission(method, received(method, behaviour, parse))
         make = getattr(grpc, f"stream_{answers}_rpc_method_handler")
         wrapped: Handler = make(
-            guarded(method, admitted, self._counts), response_serializer=handler.response_serializer
+            with_error_status(method, admitted, self._counts), response_serializer=handler.response_serializer
         )
         return wrapped
 
-    def _unknown(self, method: str) -> Handler:
-        async def refused(_requests: AsyncIterator[bytes], _context: Context) -> NoReturn:
+    def _unknown_method_handler(self, method: str) -> Handler:
+        async def refuse(_requests: AsyncIterator[bytes], _context: Context) -> NoReturn:
             raise Unimplemented(f"this node has no method {method[:NAME_SHOWN]}")
 
-        made: Handler = grpc.stream_stream_rpc_method_handler(guarded(UNKNOWN_METHOD, refused, self._counts))
+        made: Handler = grpc.stream_stream_rpc_method_handler(with_error_status(UNKNOWN_METHOD, refuse, self._counts))
         return made
 
-    def _limited(self, method: str, behaviour: _AdmittedBehaviour) -> Behaviour:
+    def _with_admission(self, method: str, behaviour: _AdmittedBehaviour) -> Behaviour:
         """Wrap a gRPC handler with the caller's admission, and with the limit on concurrent calls."""
         slots = self.slots
 
@@ -190,21 +192,21 @@ class CallInterceptor(aio.ServerInterceptor):  # type: ignore[type-arg]  # canno
         return call
 
     def _one_request(self, method: str, behaviour: Behaviour, parse: Parse) -> _AdmittedBehaviour:
-        async def call(caller: Admitted, context: Context) -> Any:
+        async def call(caller: AdmittedCaller, context: Context) -> Any:
             data = await self._arrivals.message(context, (caller.user, method))
             if data is None:
                 raise InvalidArgument("the call ended without a request")
-            return await behaviour(self._parsed(method, data, parse), context)
+            return await behaviour(self._parse_request(method, data, parse), context)
 
         return call
 
     def _requests(self, method: str, behaviour: Behaviour, parse: Parse) -> _AdmittedBehaviour:
-        async def messages(caller: Admitted, context: Context) -> AsyncGenerator[Any, None]:
+        async def messages(caller: AdmittedCaller, context: Context) -> AsyncGenerator[Any, None]:
             """Yield the parsed requests. gRPC's own iterator would keep each message in memory until after the next
             arrives."""
             data = await self._arrivals.message(context, (caller.user, method))
             while data is not None:
-                message = self._parsed(method, data, parse)
+                message = self._parse_request(method, data, parse)
                 del data
                 yield message
                 del message
@@ -213,13 +215,13 @@ class CallInterceptor(aio.ServerInterceptor):  # type: ignore[type-arg]  # canno
                     read(context) if caller.is_trusted else self._arrivals.message(context, (caller.user, method))
                 )
 
-        async def call(caller: Admitted, context: Context) -> Any:
+        async def call(caller: AdmittedCaller, context: Context) -> Any:
             async with aclosing(messages(caller, context)) as requests:
                 return await behaviour(requests, context)
 
         return call
 
-    def _parsed(self, method: str, data: bytes, parse: Parse) -> Any:
+    def _parse_request(self, method: str, data: bytes, parse: Parse) -> Any:
         if len(data) > (limit := self._limits.message_bytes + self._limits.extra_bytes.get(method, 0)):
             raise MessageTooLarge(
                 f"the request has {len(data)} bytes, but the limit is {limit} (the setting limits.max_message_bytes)"
@@ -230,7 +232,7 @@ class CallInterceptor(aio.ServerInterceptor):  # type: ignore[type-arg]  # canno
             raise InvalidArgument("the request cannot be parsed") from None
 
 
-def _written(behaviour: Callable[[Any, Context], AsyncGenerator[Any, None]]) -> Behaviour:
+def _as_writing_handler(behaviour: Callable[[Any, Context], AsyncGenerator[Any, None]]) -> Behaviour:
     """Adapt a streaming gRPC handler that yields its responses to one that writes them."""
 
     async def call(request: Any, context: Context) -> None:
@@ -241,7 +243,7 @@ def _written(behaviour: Callable[[Any, Context], AsyncGenerator[Any, None]]) -> 
     return call
 
 
-def guarded(method: str, behaviour: Behaviour, counts: CallCounts) -> Behaviour:
+def with_error_status(method: str, behaviour: Behaviour, counts: CallCounts) -> Behaviour:
     """Wrap a gRPC handler so that its errors end the call with a status. Cancellation propagates, as the client is
     gone.
 
@@ -282,7 +284,7 @@ def status_of(method: str, error: Exception, counts: CallCounts) -> grpc_status.
     return rejection
 
 
-def told(method: str, error: Exception) -> types_pb2.Error:
+def to_client_error(method: str, error: Exception) -> types_pb2.Error:
     """Convert `error` to the error message that a client may see, in order to fail one request in a stream without
     ending the stream."""
     message = grpc_status.to_message(public_error(method, error))

@@ -14,7 +14,7 @@ from typing import Protocol
 
 import structlog
 
-from raftmq.node.net.tcp import listening_sockets, readable
+from raftmq.node.net.tcp import listening_sockets, wait_readable
 
 AGAIN_S = 1.0
 """The pause before another attempt, after a server could not be created."""
@@ -25,7 +25,7 @@ _log = structlog.get_logger(__name__)
 class Server(Protocol):
     """A server that takes over the sockets of a `LazyListener`."""
 
-    async def take(self, sockets: list[socket.socket]) -> None:
+    async def adopt_sockets(self, sockets: list[socket.socket]) -> None:
         """Accept connections on duplicates of sockets that are already listening."""
 
     async def renew(self) -> None:
@@ -67,7 +67,7 @@ class LazyListener:
 
     async def _wait(self) -> None:
         while True:
-            await readable(*self._sockets)
+            await wait_readable(*self._sockets)
             try:
                 await self._serve()
             except Exception as error:  # noqa: BLE001  one port that fails must cost neither the others nor the node
@@ -80,7 +80,7 @@ class LazyListener:
     async def _serve(self) -> None:
         server = self._server = await self._make()
         try:
-            await server.take(self._sockets)
+            await server.adopt_sockets(self._sockets)
         except BaseException:
             self._server = None
             await server.close()

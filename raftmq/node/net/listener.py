@@ -20,7 +20,7 @@ _LOOPBACK = "127.0.0.1"
 MakeContext = Callable[[], ssl.SSLContext]
 
 
-class Served(Protocol):
+class ListenerServer(Protocol):
     """The interface of a server that handles the connections of a client listener."""
 
     async def start(self, host: str, port: int) -> int:
@@ -30,7 +30,7 @@ class Served(Protocol):
         """Use a new TLS context for new connections."""
 
 
-ServedT = TypeVar("ServedT", bound=Served)
+ServedT = TypeVar("ServedT", bound=ListenerServer)
 
 
 class ClientPort(Generic[ServedT]):
@@ -75,7 +75,7 @@ class ClientPort(Generic[ServedT]):
         for server in self.servers:
             await server.renew()
 
-    def shut(self) -> None:
+    def close_front_port(self) -> None:
         """Close the front port that routes connections to the TLS or the plain-text server, if there is one. The caller
         closes those servers afterwards.
         """

@@ -8,7 +8,7 @@ from contextvars import ContextVar
 from dataclasses import field
 from typing import Any
 
-from raftmq.common.auth.principals import AlternativeNameKind, Caller, by_certificate
+from raftmq.common.auth.principals import AlternativeNameKind, Caller, caller_from_certificate
 from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.tls.certificate_watch import CertificateWatch
 
@@ -28,11 +28,11 @@ class ListenerProfile:
 
     def caller_of(self, certificate: Mapping[str, Any] | None) -> Caller:
         """Return the caller for a peer `certificate` from Python's ``ssl``, and note when it expires."""
-        caller = by_certificate(certificate, self.user_name_from)
+        caller = caller_from_certificate(certificate, self.user_name_from)
         if certificate and "notAfter" in certificate:
             names = (str(name) for _, name in certificate.get("subjectAltName", ()))
             validity = (ssl.cert_time_to_seconds(certificate[key]) for key in ("notBefore", "notAfter"))
-            self.certificate_watch.saw(caller.name, names, *validity)
+            self.certificate_watch.note_certificate(caller.name, names, *validity)
         return caller
 
     def accepts_passwords(self, *, is_encrypted: bool) -> bool:

@@ -137,7 +137,7 @@ class _Turn:
             return
         try:
             # Leave half of the budget to calls whose requests have arrived.
-            self._budget.check(self._size + self._budget.allowed // 2)
+            self._budget.check(self._size + self._budget.allowed_bytes // 2)
         except MemoryPressure as error:
             self.rejection = error
             self._arrival.expire()
@@ -149,6 +149,6 @@ class _Turn:
     def end(self) -> None:
         self._timer.cancel()
         if self._counts:
-            self._budget.give(self._size)
+            self._budget.release(self._size)
         else:
             self._turns.release()

@@ -54,13 +54,13 @@ class PortListener:
         """Start listening, and return the port. Raises OSError if the address is in use or does not belong to this
         machine."""
         with ExitStack() as originals:
-            await self.take(
+            await self.adopt_sockets(
                 [originals.enter_context(listening_socket) for listening_socket in await listening_sockets(host, port)]
             )
         taken: int = self._sockets[0].getsockname()[1]
         return taken
 
-    async def take(self, sockets: Iterable[socket.socket]) -> None:
+    async def adopt_sockets(self, sockets: Iterable[socket.socket]) -> None:
         """Accept connections on duplicates of sockets that are already listening. This can raise OSError."""
         await self.renew()
         for listener in map(_copy, sockets):
@@ -106,11 +106,11 @@ class PortListener:
         with suppress(OSError):  # the client has gone, or its TLS handshake has failed
             arrival.setblocking(False)
             arrival.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            _keep_alive(arrival, self._profile.keepalive_ms)
+            _enable_keepalive(arrival, self._profile.keepalive_ms)
             await loop.connect_accepted_socket(self._make_protocol, arrival, **self._tls_options)
 
 
-def _keep_alive(connection: socket.socket, idle_ms: int) -> None:
+def _enable_keepalive(connection: socket.socket, idle_ms: int) -> None:
     """Have the kernel probe an idle connection, and close it if its other end has vanished.
 
     TCP_USER_TIMEOUT would also cover unacknowledged data, but it disconnects a live client that stops reading.
@@ -126,7 +126,9 @@ async def listening_sockets(host: str, port: int) -> list[socket.socket]:
     """Return non-blocking sockets that listen on ``host:port``. Connections wait in the backlog until a server takes
     over the sockets.
     """
-    server = await asyncio.get_running_loop().create_server(asyncio.Protocol, start_serving=False, **_where(host, port))
+    server = await asyncio.get_running_loop().create_server(
+        asyncio.Protocol, start_serving=False, **_address_arguments(host, port)
+    )
     try:
         with ExitStack() as on_failure:
             sockets = [on_failure.enter_context(_copy(bound)) for bound in server.sockets]
@@ -139,7 +141,7 @@ async def listening_sockets(host: str, port: int) -> list[socket.socket]:
     return sockets
 
 
-async def readable(*sockets: socket.socket) -> None:
+async def wait_readable(*sockets: socket.socket) -> None:
     """Wait until one of the sockets has data or a pending connection."""
     loop = asyncio.get_running_loop()
     event = asyncio.Event()
@@ -152,7 +154,7 @@ async def readable(*sockets: socket.socket) -> None:
             loop.remove_reader(listening_socket.fileno())
 
 
-def _where(host: str, port: int) -> dict[str, Any]:
+def _address_arguments(host: str, port: int) -> dict[str, Any]:
     """Return the address arguments for ``create_server``."""
     return {"sock": listen_everywhere(port)} if is_wildcard(host) else {"host": host, "port": port}
 

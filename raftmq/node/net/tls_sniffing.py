@@ -29,7 +29,7 @@ _origins: dict[str, str] = {}
 """Maps each loopback connection, as gRPC names it, to the real peer of the connection to the shared port."""
 
 
-def origin(peer: str) -> str:
+def original_peer(peer: str) -> str:
     """Return the address of the real client of a call that may have been proxied, in gRPC's format. `peer` is the value
     of ``context.peer()``."""
     return _origins.get(peer, peer)
@@ -62,22 +62,22 @@ class PlainTextClients:
         """Start with no known clients. `clock` returns the time in seconds."""
         self._clock = clock
         self._connected: Counter[str] = Counter()
-        self._left: OrderedDict[str, float] = OrderedDict()
+        self._disconnected_at: OrderedDict[str, float] = OrderedDict()
 
-    def came(self, host: str) -> None:
+    def note_connect(self, host: str) -> None:
         self._connected[host] += 1
 
-    def left(self, host: str) -> None:
+    def note_disconnect(self, host: str) -> None:
         """Record that a connection from `host` has ended."""
         self._connected -= Counter([host])
-        self._left[host] = self._clock()
-        self._left.move_to_end(host)
-        if len(self._left) > CLIENTS_MAX:
-            self._left.popitem(last=False)
+        self._disconnected_at[host] = self._clock()
+        self._disconnected_at.move_to_end(host)
+        if len(self._disconnected_at) > CLIENTS_MAX:
+            self._disconnected_at.popitem(last=False)
 
     def hosts(self) -> list[str]:
         since = self._clock() - CLIENTS_KEPT_S
-        return sorted({*self._connected, *(host for host, at in self._left.items() if at >= since)})
+        return sorted({*self._connected, *(host for host, at in self._disconnected_at.items() if at >= since)})
 
 
 class SharedPort:
@@ -110,13 +110,13 @@ class SharedPort:
         """Accept no more connections. Those that are open end with the server behind them. Idempotent."""
         self._listener.stop()
 
-    def hand_on(self, arrival: _Arrival, first: bytes) -> None:
+    def proxy_connection(self, arrival: _Arrival, first: bytes) -> None:
         """Proxy `arrival` to the TLS or the plain-text server, according to its first byte."""
         is_secured = first[0] == _HANDSHAKE
         if not is_secured and self._clients is not None:
             host = _peer(arrival.transport, "peername")[0]
-            self._clients.came(host)
-            arrival.left = partial(self._clients.left, host)
+            self._clients.note_connect(host)
+            arrival.left = partial(self._clients.note_disconnect, host)
         port = self._secured if is_secured else self._plain
         self._tasks.spawn(self._connect(arrival, first, port))
 
@@ -176,7 +176,7 @@ class _Arrival(_Side):
             return
         self._silence.cancel()
         self.transport.pause_reading()
-        self._port.hand_on(self, data)
+        self._port.proxy_connection(self, data)
 
     def connection_lost(self, error: Exception | None) -> None:
         self._port.connections -= 1

@@ -113,19 +113,21 @@ class DirectoryStore:
         try:
             async with asyncio.timeout(self._timeout_s):
                 await self._idle_threads.acquire()
-                running = asyncio.get_running_loop().run_in_executor(self._threads, self._translated, key, work)
-                running.add_done_callback(self._ended)
+                running = asyncio.get_running_loop().run_in_executor(
+                    self._threads, self._translate_os_errors, key, work
+                )
+                running.add_done_callback(self._on_thread_done)
                 await asyncio.wait([running])  # a timeout leaves it pending for as long as its thread is busy
                 return running.result()
         except TimeoutError:
             raise StoreUnavailable(f"{self._root} did not respond within {self._timeout_s:g} s", key) from None
 
-    def _ended(self, running: asyncio.Future[T]) -> None:
+    def _on_thread_done(self, running: asyncio.Future[T]) -> None:
         self._idle_threads.release()
         if not running.cancelled():
             running.exception()  # its caller may have timed out, and has then reported that instead
 
-    def _translated(self, key: str, work: Callable[[], T]) -> T:
+    def _translate_os_errors(self, key: str, work: Callable[[], T]) -> T:
         try:
             return work()
         except (FileNotFoundError, IsADirectoryError) as error:

@@ -33,21 +33,21 @@ class RetryingStore:
         return self._store.url
 
     async def put(self, key: str, data: bytes) -> None:
-        await self._repeat(lambda: self._store.put(key, data))
+        await self._run_with_retries(lambda: self._store.put(key, data))
 
     async def get(self, key: str, start: int = 0, length: int | None = None) -> bytes:
-        return await self._repeat(lambda: self._store.get(key, start, length))
+        return await self._run_with_retries(lambda: self._store.get(key, start, length))
 
     async def list(self, prefix: str = "", after: str = "") -> tuple[ObjectInfo, ...]:
-        return await self._repeat(lambda: self._store.list(prefix, after))
+        return await self._run_with_retries(lambda: self._store.list(prefix, after))
 
     async def copy(self, source: str, target: str) -> None:
-        await self._repeat(lambda: self._store.copy(source, target))
+        await self._run_with_retries(lambda: self._store.copy(source, target))
 
     async def delete(self, key: str) -> None:
-        await self._repeat(lambda: self._store.delete(key))
+        await self._run_with_retries(lambda: self._store.delete(key))
 
-    async def _repeat(self, request: Callable[[], Awaitable[T]]) -> T:
+    async def _run_with_retries(self, request: Callable[[], Awaitable[T]]) -> T:
         now = asyncio.get_running_loop().time
         pause_s = FIRST_PAUSE_S
         since: float | None = None

@@ -23,7 +23,7 @@ class BrokerApplication:
         self._replicas: dict[GroupId, Replica] = {}
         self.maintenance = LogMaintenance(self._replicas, now, settings)
         # The first two are called for every record, so they are not wrapped in methods.
-        self.note_progress = self.maintenance.progressed
+        self.note_progress = self.maintenance.on_progress
         self.next_deadline = self.maintenance.deadline
         self.propose_due = self.maintenance.propose
 
@@ -35,10 +35,10 @@ class BrokerApplication:
 
     def remove_replica(self, group: GroupId) -> None:
         del self._replicas[group]
-        self.maintenance.dropped(group)
+        self.maintenance.on_replica_dropped(group)
 
     def begin_term(self, replica: Replica, in_sync: InSyncSet, now: Tick) -> Leadership:
-        self.maintenance.leads(replica.id)
+        self.maintenance.on_leadership_began(replica.id)
         if isinstance(replica.machine, PartitionMachine):
             return PartitionLeader(replica, replica.machine, in_sync, now)
         return Leadership(replica, in_sync)

@@ -70,7 +70,7 @@ class LocalPartitions(PartitionReader):
         self.scheduler = scheduler or Scheduler()
         replicas.heartbeats.waiting_ms = self.scheduler.waiting_ms
         self.scheduler.paused_s = replicas.paused_s
-        replicas.write_backlog.fit(budget.capacity)
+        replicas.write_backlog.set_capacity(budget.capacity)
         self.backpressure = Backpressure(maintenance, clock, partition_of, name_of_queue)
         self.restore_gap = NEVER_RESTORED
         """The time that this cluster lost when it was restored from a backup."""
@@ -95,7 +95,7 @@ class LocalPartitions(PartitionReader):
         answer: asyncio.Future[Ack] = asyncio.get_running_loop().create_future()
         done = partial(complete_future, answer)
         if in_turn is not None or not self.begin_append(group_id, request, timeout_ms, done):
-            await self._begin_after_waiting(group_id, request, timeout_ms, done, in_turn or _at_once)
+            await self._begin_after_waiting(group_id, request, timeout_ms, done, in_turn or _propose_now)
         return await answer
 
     def begin_append(self, group_id: GroupId, request: AppendRequest, timeout_ms: int, done: Done) -> bool:
@@ -111,7 +111,7 @@ class LocalPartitions(PartitionReader):
         if self._early_appends and (group_id, current_flow()) in self._early_appends:
             return False
         now = self._clock.tick()
-        append = self._hold(group_id, request, now, timeout_ms, done)
+        append = self._reserve_memory(group_id, request, now, timeout_ms, done)
         try:
             self._propose(group_id, group.leadership, append, now)
         except BaseException:
@@ -125,7 +125,7 @@ class LocalPartitions(PartitionReader):
         """Start an append once a new leader can serve, the partition has space, and `in_turn` allows it."""
         arrived = self._clock.tick()
         await self._until_serving_in_order(group_id, Tick(arrived + timeout_ms))
-        append = self._hold(group_id, request, arrived, timeout_ms, done)
+        append = self._reserve_memory(group_id, request, arrived, timeout_ms, done)
         is_proposed = False
 
         def propose() -> None:
@@ -151,15 +151,15 @@ class LocalPartitions(PartitionReader):
         key = (group_id, current_flow())
         early[key] = early.get(key, 0) + 1
         try:
-            if early[key] > 1 and self._led(group_id).can_serve():
+            if early[key] > 1 and self._require_leader(group_id).can_serve():
                 await asyncio.sleep(0)
-            await self._replicas.until_serving(group_id, deadline)
+            await self._replicas.wait_until_serving(group_id, deadline)
         finally:
             early[key] -= 1
             if not early[key]:
                 del early[key]
 
-    def _hold(
+    def _reserve_memory(
         self, group_id: GroupId, request: AppendRequest, arrived: Tick, timeout_ms: int, done: Done
     ) -> PendingAppend:
         """Reserve memory for a request, or raise an error. The memory is released just before ``done`` is called: when
@@ -168,13 +168,13 @@ class LocalPartitions(PartitionReader):
         self._expect_memory(size)
         self.held_bytes += size
 
-        def ended(answer: Ack | RaftmqError) -> None:
+        def on_answer(answer: Ack | RaftmqError) -> None:
             self.held_bytes -= size
             if isinstance(answer, Ack):
-                self.traffic.acknowledged(group_id, request.records, request.acks, answer)
+                self.traffic.count_acknowledged(group_id, request.records, request.acks, answer)
             done(answer)
 
-        return PendingAppend(request, arrived, Tick(arrived + timeout_ms), ended)
+        return PendingAppend(request, arrived, Tick(arrived + timeout_ms), on_answer)
 
     def _abandon(self, group_id: GroupId, request: AppendRequest) -> None:
         """Release the memory of a request that was not proposed."""
@@ -189,7 +189,7 @@ class LocalPartitions(PartitionReader):
             self._replicas.touch(group_id)
 
     def _leader(self, group_id: GroupId) -> PartitionLeader:
-        leader = self._led(group_id).leadership
+        leader = self._require_leader(group_id).leadership
         if leader is None:
             raise NoLeader("this node has only just been elected leader: try again")
         if not isinstance(leader, PartitionLeader):
@@ -228,7 +228,7 @@ class LocalPartitions(PartitionReader):
     async def _with_room(self, group_id: GroupId, propose: Propose, until: Tick, in_turn: InTurn) -> None:
         """Wait until a full partition has space for an append, and then propose it. Waiting appends go in order of
         arrival. Raises QueueFull if there is no space by `until`."""
-        async with self.backpressure.first_in_line(group_id, until) as line:
+        async with self.backpressure.wait_in_line(group_id, until) as line:
             while True:
                 try:
                     return await in_turn(propose)
@@ -242,7 +242,7 @@ class LocalPartitions(PartitionReader):
     # -- transactions ----------------------------------------------------------------------------------------------
 
     @contextmanager
-    def enlisting(self, group_id: GroupId, producer_id: ProducerId) -> Iterator[Enlistment]:
+    def track_enlistment(self, group_id: GroupId, producer_id: ProducerId) -> Iterator[Enlistment]:
         """A context manager that tracks the partition's registration with a transaction coordinator, from the request
         to the coordinator until the first batch is appended. Raises NotLeader or NoLeader.
         """
@@ -268,7 +268,7 @@ class LocalPartitions(PartitionReader):
         flight. So a quorum first confirms the leadership, and only the applied state counts after that.
         """
         deadline = Tick(self._clock.tick() + timeout_ms)
-        await self._replicas.until_serving(group_id, deadline)
+        await self._replicas.wait_until_serving(group_id, deadline)
         while (now := self._clock.tick()) < deadline:
             written: asyncio.Future[Ack] = asyncio.get_running_loop().create_future()
             leader = self._leader(group_id)
@@ -278,7 +278,7 @@ class LocalPartitions(PartitionReader):
                 await written
                 return
             await self._replicas.barrier(group_id, deadline - now)
-            machine = self._led(group_id).machine
+            machine = self._require_leader(group_id).machine
             assert isinstance(machine, PartitionMachine), "only partitions of users have records of transactions"
             producer = machine.producers.get(end.producer_id, machine.log_tick)
             demoted = machine.mirror.is_demoted
@@ -302,19 +302,19 @@ class LocalPartitions(PartitionReader):
         bounds = await self.bounds(group_id, timeout_ms)
         if before > bounds.high_watermark:
             text = f"offset {before} is above the high watermark, {bounds.high_watermark}"
-            raise bounds.rejection(text, "before_offset")
-        while (bounds := self._bounds(self._led(group_id))).log_start_offset < before:
+            raise bounds.out_of_range_error(text, "before_offset")
+        while (bounds := self._bounds(self._require_leader(group_id))).log_start_offset < before:
             now = self._clock.tick()
             if now >= deadline:
                 raise DeadlineExceeded(
                     "the records are not all deleted yet, because work queues (queue groups) are still saving copies "
                     "of their in-flight messages or discarding the others: try again"
                 )
-            trim = self.maintenance.deletion(group_id, before, now)
+            trim = self.maintenance.next_deletion_command(group_id, before, now)
             if trim is None:
                 await asyncio.sleep(ROOM_LOOK_MS / 1000)
                 continue
-            replica = self._led(group_id)
+            replica = self._require_leader(group_id)
             await self._replicas.command(
                 group_id, trim_draft(replica.machine, trim, self._stamp(replica)), deadline - now
             )
@@ -324,5 +324,5 @@ class LocalPartitions(PartitionReader):
         return replica.stamp(self._clock.tick(), self._clock.wall_ms())
 
 
-async def _at_once(propose: Propose) -> None:
+async def _propose_now(propose: Propose) -> None:
     propose()

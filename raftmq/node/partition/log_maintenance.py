@@ -93,17 +93,17 @@ def plan_trim(
     ``needed_from`` is the first entry that a lagging replica lacks. Up to ``held_bytes_max`` bytes of entries below the
     new log start are kept for it; beyond that it will need a snapshot.
     """
-    gone = _expired(extents, retention, log_start, wall_ms)
+    gone = _count_expired_extents(extents, retention, log_start, wall_ms)
     if gone == 0:
         return None
     new_start = max(log_start, extents[gone - 1].next_offset)
-    kept_from, reclaimed = _released(extents, gone, needed_from, held_bytes_max)
+    kept_from, reclaimed = _releasable_prefix(extents, gone, needed_from, held_bytes_max)
     if new_start == log_start and reclaimed < reclaim_bytes:
         return None
     return TrimCommand(new_start, max(raft_start, kept_from))
 
 
-def _expired(extents: Extents, retention: Retention, log_start: Offset, wall_ms: int) -> int:
+def _count_expired_extents(extents: Extents, retention: Retention, log_start: Offset, wall_ms: int) -> int:
     """Return how many of the oldest ranges of log entries are past retention, including those that are already below
     the log start offset.
     """
@@ -120,7 +120,7 @@ def _expired(extents: Extents, retention: Retention, log_start: Offset, wall_ms:
     return len(extents)
 
 
-def _released(extents: Extents, gone: int, needed_from: LogIndex, held_bytes_max: int) -> tuple[LogIndex, int]:
+def _releasable_prefix(extents: Extents, gone: int, needed_from: LogIndex, held_bytes_max: int) -> tuple[LogIndex, int]:
     """Return the first log index that must stay on disk, and the bytes freed by removing the entries before it. Only
     the `gone` oldest ranges of entries may be removed, and some are kept for replicas that are behind.
     """
@@ -145,10 +145,10 @@ def _worth_removing(replica: Replica, done_below: Offset) -> Offset:
     machine = replica.machine
     if not isinstance(machine, PartitionMachine):
         return done_below
-    in_flight = max((group.leases.outstanding for group in machine.queues.keepers().values()), default=0)
+    in_flight = max((group.leases.outstanding for group in machine.queues.retaining_groups().values()), default=0)
     size = in_flight * replica.extents.size // max(1, machine.next_offset - machine.log_start_offset)
     is_costly = size > COPIED_BYTES_MAX and COPIED_SHARE * in_flight > done_below - machine.log_start_offset
-    return machine.queues.bound(done_below) if is_costly else done_below
+    return machine.queues.deletable_below(done_below) if is_costly else done_below
 
 
 class LogMaintenance:
@@ -222,7 +222,7 @@ class LogMaintenance:
         """Return the retention of a partition, or None if it keeps everything."""
         return self._retention.get(group_id)
 
-    def progressed(self, replica: Replica) -> None:
+    def on_progress(self, replica: Replica) -> None:
         """Schedule a check of a replica whose log or state has changed."""
         machine = replica.machine
         self._changed.add(replica.id)
@@ -236,13 +236,13 @@ class LogMaintenance:
         """
         self._hold = hold
 
-    def leads(self, group_id: GroupId) -> None:
+    def on_leadership_began(self, group_id: GroupId) -> None:
         """Record that this node has begun to lead the Raft group."""
         self._changed.add(group_id)
         if group_id in self._windows:
             self._unset.add(group_id)
 
-    def dropped(self, group_id: GroupId) -> None:
+    def on_replica_dropped(self, group_id: GroupId) -> None:
         self._unset.discard(group_id)
         self.changed_queues.discard(group_id)
         self._prepared.pop(group_id, None)
@@ -293,7 +293,7 @@ class LogMaintenance:
         group = self._hosted.get(group_id)
         window = self._windows[group_id]
         leadership = None if group is None else group.leadership
-        if not isinstance(leadership, PartitionLeader) or leadership.remembers(window):
+        if not isinstance(leadership, PartitionLeader) or leadership.is_dedup_window_current(window):
             self._unset.discard(group_id)
             return False
         return leadership.remember_ids(window, now, wall_ms)
@@ -326,13 +326,13 @@ class LogMaintenance:
         queues = machine.queues if isinstance(machine, PartitionMachine) else None
         if not replica.can_serve() or group_id in self.compactor.settings or has_timers(machine):
             return 0
-        if queues and queues.keeps_for_all():
+        if queues and queues.retains_for_all_groups():
             return 0
-        retention = self._in_force(replica, self._retention.get(group_id), now)
+        retention = self._effective_retention(replica, self._retention.get(group_id), now)
         if retention is None:
             return None
         wall_ms = replica.stamp(now, wall_ms).wall_ms
-        if gone := _expired(extents, retention, machine.log_start_offset, wall_ms):
+        if gone := _count_expired_extents(extents, retention, machine.log_start_offset, wall_ms):
             has_records = extents[gone - 1].next_offset > machine.log_start_offset
             if has_records or sum(extents[at].size for at in range(gone)) >= self._reclaim_bytes:
                 return 0
@@ -369,19 +369,19 @@ class LogMaintenance:
         stamp = replica.stamp(now, wall_ms)
         return self.compactor.propose(replica, stamp, self._needed_from(replica, now), self.held_bytes_max)
 
-    def _in_force(self, replica: Replica, retention: Retention | None, now: Tick) -> Retention | None:
+    def _effective_retention(self, replica: Replica, retention: Retention | None, now: Tick) -> Retention | None:
         """Return a partition's effective retention: the topic's limits, adjusted for the records that its work queues
         (queue groups) have finished or still need. Return None if nothing is to be removed.
         """
         queues = replica.machine.queues if isinstance(replica.machine, PartitionMachine) else None
         done_below = self.consumed_positions.done_below(replica.id, now)
         if done_below is not None:
-            agreed = self.consumed_positions.agreed(replica.id, replica.node.term, done_below)
+            agreed = self.consumed_positions.safe_deletion_offset(replica.id, replica.node.term, done_below)
             retention = replace(
                 retention or Retention(),
                 done_below=max(_worth_removing(replica, agreed), replica.machine.log_start_offset),
                 kept_from=agreed
-                if queues and queues.keeps_for_all()
+                if queues and queues.retains_for_all_groups()
                 else self.consumed_positions.kept_from(replica.id, now),
             )
         elif retention is not None and queues:
@@ -393,7 +393,7 @@ class LogMaintenance:
     def _propose(self, replica: Replica, retention: Retention | None, now: Tick, wall_ms: int) -> bool:
         if replica.id in self._trimming or not replica.can_serve():
             return False
-        retention = self._in_force(replica, retention, now)
+        retention = self._effective_retention(replica, retention, now)
         if retention is None:
             return False
         replica.drop_expired_extents()
@@ -411,25 +411,27 @@ class LogMaintenance:
         if command is None:
             return False
         if isinstance(replica.machine, PartitionMachine) and replica.machine.queues:
-            command = self._released(replica.id, replica.machine.queues, command, replica.machine.log_start_offset)
+            command = self._limit_to_removable(
+                replica.id, replica.machine.queues, command, replica.machine.log_start_offset
+            )
             if command is None:
                 return False
         step = _first_step(replica, command)
         log_start = replica.machine.log_start_offset
 
-        def done(_answer: object) -> None:
+        def on_done(_answer: object) -> None:
             self._trimming.discard(replica.id)
             if step != command and replica.machine.log_start_offset > log_start:
                 self._unfinished.add(replica.id)
 
         try:
-            replica.propose_command(trim_draft(replica.machine, step, stamp), done)
+            replica.propose_command(trim_draft(replica.machine, step, stamp), on_done)
         except RaftError:
             return False  # leadership is being transferred, or the quorum is slow: retry at the next check
         self._trimming.add(replica.id)
         return True
 
-    def deletion(self, group_id: GroupId, before: Offset, now: Tick) -> TrimCommand | None:
+    def next_deletion_command(self, group_id: GroupId, before: Offset, now: Tick) -> TrimCommand | None:
         """Return the next command for deleting all committed records before an offset of a partition that this node
         leads. It may take several. Return None while work queues (queue groups) are still saving copies of the records
         that they need; call again shortly. Raises PreconditionFailed if they retain some of the records.
@@ -445,7 +447,7 @@ class LogMaintenance:
                     field="before_offset",
                     metadata={"needed_from": str(needed)},
                 )
-            if queues.bound(min(before, queues.known_below())) < before:
+            if queues.deletable_below(min(before, queues.known_below())) < before:
                 if not self._hold(group_id, before):
                     raise PreconditionFailed(
                         "the records cannot be deleted: work queues (queue groups) still need some as in-flight, "
@@ -454,10 +456,10 @@ class LogMaintenance:
                     )
                 return None
         gone = sum(extent.next_offset <= before for extent in replica.extents)
-        kept_from, _ = _released(replica.extents, gone, self._needed_from(replica, now), self.held_bytes_max)
+        kept_from, _ = _releasable_prefix(replica.extents, gone, self._needed_from(replica, now), self.held_bytes_max)
         return _first_step(replica, TrimCommand(before, max(replica.machine.raft_start, kept_from)))
 
-    def _released(
+    def _limit_to_removable(
         self, group_id: GroupId, queues: Queues, command: TrimCommand, log_start: Offset
     ) -> TrimCommand | None:
         """Limit `command`, which removes old records, to those that can be removed now, or return None if none can.
@@ -466,7 +468,7 @@ class LogMaintenance:
         """
         before = self._prepared.pop(group_id, None)
         wanted = command.log_start_offset
-        free = queues.bound(min(wanted, queues.known_below()))
+        free = queues.deletable_below(min(wanted, queues.known_below()))
         if free == wanted:
             return command
         if not self._hold(group_id, wanted):
@@ -479,14 +481,16 @@ class LogMaintenance:
         index = min(before.raft_start, command.raft_start)
         return TrimCommand(start, index) if start > log_start else None
 
-    def removable(self, replica: Replica, now: Tick, held_bytes_max: int) -> tuple[LogIndex, int]:
+    def removable_prefix(self, replica: Replica, now: Tick, held_bytes_max: int) -> tuple[LogIndex, int]:
         """Return the first log index that an internal Raft group's leader must keep, and the bytes freed by deleting
         the entries before it.
 
         The log must hold no records, and `replica` must be the leader. Up to `held_bytes_max` bytes are kept for
         replicas that are behind.
         """
-        return _released(replica.extents, len(replica.extents), self._needed_from(replica, now), held_bytes_max)
+        return _releasable_prefix(
+            replica.extents, len(replica.extents), self._needed_from(replica, now), held_bytes_max
+        )
 
     def _needed_from(self, replica: Replica, now: Tick) -> LogIndex:
         return replica.first_needed_index(now, self._waited_for)

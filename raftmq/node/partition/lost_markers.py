@@ -10,14 +10,14 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from operator import attrgetter
 
-from raftmq.core.partition.transactions import Aborted
-from raftmq.core.records.batch import transaction_end
+from raftmq.core.partition.transactions import AbortedTransaction
+from raftmq.core.records.batch import transaction_marker
 from raftmq.core.records.placeholders import LOST_ID, placeholder
 from raftmq.node.io_interfaces import BatchRow
 from raftmq.v1 import types_pb2
 
 
-def with_abort_markers(rows: list[BatchRow], aborted: Sequence[Aborted]) -> list[BatchRow]:
+def with_abort_markers(rows: list[BatchRow], aborted: Sequence[AbortedTransaction]) -> list[BatchRow]:
     """Return `rows`, with each placeholder split at the markers of `aborted` that it covers."""
     if not aborted or not any(row.span for row in rows):
         return rows
@@ -29,7 +29,7 @@ def _is_placeholder(row: BatchRow) -> bool:
     return bool(row.span) and types_pb2.BatchHeader.FromString(row.header).message_id == LOST_ID
 
 
-def _split(row: BatchRow, by_marker: Sequence[Aborted]) -> Iterator[BatchRow]:
+def _split(row: BatchRow, by_marker: Sequence[AbortedTransaction]) -> Iterator[BatchRow]:
     def gap(offsets: range) -> list[BatchRow]:
         return [BatchRow.of(placeholder(row.index, row.term, offsets, 0, row.wall_ms))] if offsets else []
 
@@ -37,7 +37,7 @@ def _split(row: BatchRow, by_marker: Sequence[Aborted]) -> Iterator[BatchRow]:
     for transaction in by_marker:
         if position <= transaction.marker < row.next_offset:
             yield from gap(range(position, transaction.marker))
-            marker = transaction_end(transaction.producer_id, 0, 0, row.wall_ms, commit=False)
+            marker = transaction_marker(transaction.producer_id, 0, 0, row.wall_ms, commit=False)
             yield replace(
                 row, base_offset=transaction.marker, count=1, header=marker.header_bytes, payload=marker.payload, span=0
             )

@@ -14,7 +14,7 @@ from weakref import WeakValueDictionary
 from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.ids import GroupId, Offset, Term, Tick
 from raftmq.core.partition.state_machine import PartitionMachine
-from raftmq.core.partition.transactions import Aborted, AbortedHistory, BatchFilter, Transactions
+from raftmq.core.partition.transactions import AbortedHistory, AbortedTransaction, BatchFilter, Transactions
 from raftmq.core.records.batch import FLAG_CONTROL, open_records
 from raftmq.core.records.manifest import RemoteSegment
 from raftmq.core.records.mirrored_batch import record_offsets
@@ -34,7 +34,7 @@ from raftmq.node.replica.replica import Replica
 from raftmq.node.replica.snapshots.transfer import LogReader
 from raftmq.node.replica.tiers.remote_log import RemoteLog, no_remote_log
 from raftmq.node.scheduling.memory_budget import MemoryBudget, Purpose, Reservation
-from raftmq.node.scheduling.scheduler import Flow, current_flow, must_pause, pause, promptly
+from raftmq.node.scheduling.scheduler import Flow, await_with_priority, current_flow, must_pause, pause
 from raftmq.v1 import types_pb2
 
 T = TypeVar("T")
@@ -65,21 +65,21 @@ class OffsetBounds:
     """The offset at which the first open transaction begins, or else the high watermark. Consumers read up to this
     offset."""
 
-    def rejection(self, text: str, field: str) -> OffsetOutOfRange:
+    def out_of_range_error(self, text: str, field: str) -> OffsetOutOfRange:
         """Return the error for an offset outside the bounds, with both bounds in its metadata."""
         bounds = {"log_start_offset": str(self.log_start_offset), "high_watermark": str(self.high_watermark)}
         return OffsetOutOfRange(text, field=field, metadata=bounds)
 
 
 @frozen
-class Fetched:
+class FetchResult:
     """The result of a fetch: batches, and the partition's bounds at that time."""
 
     batches: list[BatchRow]
     bounds: OffsetBounds
     next_offset: Offset
     """The offset to fetch next, which is also past any filtered batches."""
-    aborted: Sequence[Aborted] = ()
+    aborted: Sequence[AbortedTransaction] = ()
     """The aborted transactions that may have records in `batches`, unless those were filtered out."""
 
 
@@ -122,7 +122,7 @@ class PartitionReader:
         """The timeouts of the calls that are waiting for records."""
         self._disk_reads: WeakValueDictionary[Flow, asyncio.Semaphore] = WeakValueDictionary()
 
-    def _led(self, group_id: GroupId) -> Replica:
+    def _require_leader(self, group_id: GroupId) -> Replica:
         return self._replicas.expect_leader(group_id)
 
     # -- reading ---------------------------------------------------------------------------------------------------
@@ -137,17 +137,17 @@ class PartitionReader:
         sight: Visibility = Visibility.COMMITTED,
         is_traffic: bool = True,
         memory: Reservation | None = None,
-    ) -> Fetched:
+    ) -> FetchResult:
         """Return batches from `offset` on: at least one if any becomes visible within `max_wait_ms`, and otherwise
         none. With `is_traffic` they count as records sent to clients, which the node's own reads do not.
 
         When memory is short, the read is smaller or later. `memory` is left with the size of the batches.
         """
         deadline = Tick(self._clock.tick() + max_wait_ms)
-        await self._replicas.until_serving(group_id, Tick(max(deadline, self._clock.tick() + 1000)))
+        await self._replicas.wait_until_serving(group_id, Tick(max(deadline, self._clock.tick() + 1000)))
         with Reservation(self.budget, Purpose.READS) as reservation:
-            fetched = await self._gather(
-                self._led, group_id, offset, max_bytes, min_bytes, deadline, sight, memory or reservation
+            fetched = await self._read_batches(
+                self._require_leader, group_id, offset, max_bytes, min_bytes, deadline, sight, memory or reservation
             )
         if is_traffic:
             self.traffic.read(group_id, fetched.batches)
@@ -163,25 +163,32 @@ class PartitionReader:
         min_offset: Offset,
         sight: Visibility = Visibility.COMMITTED,
         memory: Reservation | None = None,
-    ) -> Fetched:
+    ) -> FetchResult:
         """Fetch batches from `offset` on from the local follower replica, up to the high watermark that it knows.
 
         Raises NotLeader if the replica is not in sync, and NotReady if its high watermark does not reach `offset` and
         `min_offset` in time.
         """
         deadline = Tick(self._clock.tick() + max_wait_ms)
-        replica = self._followed(group_id)
+        replica = self._require_readable_replica(group_id)
         least = max(offset, min_offset)
         if least > replica.machine.next_offset:
-            await self._visible(replica, Offset(least - 1), max(max_wait_ms, BEHIND_MS), stable=False)
-        if least > self._followed(group_id).machine.next_offset:
+            await self._wait_until_visible(replica, Offset(least - 1), max(max_wait_ms, BEHIND_MS), stable=False)
+        if least > self._require_readable_replica(group_id).machine.next_offset:
             raise NotReady(
                 f"this replica is behind: its high watermark is {replica.machine.next_offset}, but "
                 f"the read needs {least}"
             )
         with Reservation(self.budget, Purpose.READS) as reservation:
-            fetched = await self._gather(
-                self._followed, group_id, offset, max_bytes, min_bytes, deadline, sight, memory or reservation
+            fetched = await self._read_batches(
+                self._require_readable_replica,
+                group_id,
+                offset,
+                max_bytes,
+                min_bytes,
+                deadline,
+                sight,
+                memory or reservation,
             )
         self.traffic.read(group_id, fetched.batches)
         return fetched
@@ -194,12 +201,12 @@ class PartitionReader:
         machine = replica.machine
         return machine.log_start_offset, machine.last_stable_offset, machine.next_offset
 
-    def fetch_cached(self, group_id: GroupId, offset: Offset, max_bytes: int, sight: Visibility) -> Fetched | None:
+    def fetch_cached(self, group_id: GroupId, offset: Offset, max_bytes: int, sight: Visibility) -> FetchResult | None:
         """Return what ``fetch`` would if the batches are in memory, and otherwise None. They are not counted as
         traffic. The caller must have just seen from ``offsets`` that `offset` is in the log and visible.
         """
         assert sight is not Visibility.COMMITTED, "filtering may take several reads"
-        replica = self._led(group_id)
+        replica = self._require_leader(group_id)
         machine = replica.machine
         if offset < replica.compaction_state.readable_before or not isinstance(machine, PartitionMachine):
             return None
@@ -207,20 +214,22 @@ class PartitionReader:
         if not held:
             return None
         rows = [BatchRow.of(entry) for entry in held]
-        part = _Part.of(rows, offset, machine.transactions.began, machine.transactions.aborted)
-        aborted = part.aborted()
-        return Fetched(with_abort_markers(rows, aborted), self._bounds(replica), part.next_offset, aborted)
+        part = _Part.of(rows, offset, machine.transactions.began, machine.transactions.aborted_history)
+        aborted = part.aborted_transactions()
+        return FetchResult(with_abort_markers(rows, aborted), self._bounds(replica), part.next_offset, aborted)
 
     def watch(self, group_id: GroupId, offset: Offset, sight: Visibility, done: Callable[[bool], None]) -> int:
         """Call ``done`` with True when the record at `offset` becomes visible, or with False when this node stops
         leading. It is called in the middle of a round. Return the number to pass to ``unwatch``.
         """
-        return self._replicas.barriers.watch(self._led(group_id), offset, done, stable=sight is not Visibility.ALL)
+        return self._replicas.barriers.watch(
+            self._require_leader(group_id), offset, done, stable=sight is not Visibility.ALL
+        )
 
     def unwatch(self, group_id: GroupId, number: int) -> None:
         self._replicas.barriers.unwatch(group_id, number)
 
-    def follows(self, group_id: GroupId) -> bool:
+    def is_in_sync_follower(self, group_id: GroupId) -> bool:
         """Return whether the local replica follows a leader, and is in sync according to that leader's last
         announcement."""
         replica = self._replicas.group(group_id)
@@ -234,13 +243,13 @@ class PartitionReader:
             and replica.me.node in notice.in_sync
         )
 
-    def _followed(self, group_id: GroupId) -> Replica:
+    def _require_readable_replica(self, group_id: GroupId) -> Replica:
         group = self._replicas.group(group_id)
-        if group is None or not (self.follows(group_id) or group.can_serve()):
+        if group is None or not (self.is_in_sync_follower(group_id) or group.can_serve()):
             raise NotLeader("the replica on this node is not in sync")
         return group
 
-    async def _gather(
+    async def _read_batches(
         self,
         hold: Callable[[GroupId], Replica],
         group_id: GroupId,
@@ -250,7 +259,7 @@ class PartitionReader:
         deadline: Tick,
         sight: Visibility,
         memory: Reservation,
-    ) -> Fetched:
+    ) -> FetchResult:
         """Read batches until there are `min_bytes`, the next batch exceeds `max_bytes`, or `deadline` has passed. The
         callback ``hold`` returns the replica, and raises if it must not serve the read.
 
@@ -258,14 +267,14 @@ class PartitionReader:
         """
         group = hold(group_id)
         batches = list[BatchRow]()
-        aborted = dict[Aborted, None]()
+        aborted = dict[AbortedTransaction, None]()
         size = 0
         while True:
             if not batches and offset < _end(group, sight):
-                max_bytes = memory.affordable(max_bytes)
+                max_bytes = memory.affordable_bytes(max_bytes)
                 await memory.acquire(max(max_bytes, memory.size))
                 group = hold(group_id)
-            await self._readable(group, offset)
+            await self._check_in_bounds(group, offset)
             part = await self._read(group, offset, max_bytes, hold, sight)  # one batch at least, whatever its size
             size += sum(len(batch.payload) for batch in part.batches)
             if not memory.try_resize(size):  # that batch is larger than what was reserved
@@ -280,13 +289,13 @@ class PartitionReader:
             group = hold(group_id)
             if batches and part.batches and part.batches[0].base_offset < offset:
                 break  # its first part was returned compacted, and the reader expects the rest as a whole batch
-            more = part.committed() if sight is Visibility.COMMITTED else part.batches
+            more = part.committed_batches() if sight is Visibility.COMMITTED else part.batches
             max_bytes -= sum(len(batch.header) + len(batch.payload) for batch in more)
             if batches and max_bytes < 0:
                 break
             batches += more
             size = size if batches else 0
-            aborted.update(dict.fromkeys(() if sight is Visibility.COMMITTED else part.aborted()))
+            aborted.update(dict.fromkeys(() if sight is Visibility.COMMITTED else part.aborted_transactions()))
             min_bytes -= sum(len(batch.payload) for batch in more)
             is_all = part.next_offset in (offset, _end(group, sight))
             offset = part.next_offset
@@ -295,13 +304,15 @@ class PartitionReader:
             remaining = deadline - self._clock.tick()
             if remaining <= 0 or min_bytes <= 0:
                 break
-            if is_all and not await self._visible(group, offset, remaining, stable=sight is not Visibility.ALL):
+            if is_all and not await self._wait_until_visible(
+                group, offset, remaining, stable=sight is not Visibility.ALL
+            ):
                 break
         group = hold(group_id)
         by_beginning = sorted(aborted, key=attrgetter("first_offset"))
-        return Fetched(with_abort_markers(batches, by_beginning), self._bounds(group), offset, by_beginning)
+        return FetchResult(with_abort_markers(batches, by_beginning), self._bounds(group), offset, by_beginning)
 
-    async def _readable(self, replica: Replica, offset: Offset) -> None:
+    async def _check_in_bounds(self, replica: Replica, offset: Offset) -> None:
         """Raise OffsetOutOfRange, with both bounds, if `offset` is outside the log.
 
         Only a leader confirmed by a quorum may report that an offset does not exist. One that was deposed without
@@ -312,12 +323,12 @@ class PartitionReader:
         bounds = self._bounds(replica)
         if not bounds.log_start_offset <= offset <= bounds.high_watermark:
             text = f"offset {offset} is outside [{bounds.log_start_offset}, {bounds.high_watermark}]"
-            raise bounds.rejection(text, "offset")
+            raise bounds.out_of_range_error(text, "offset")
 
-    async def reached(self, group_id: GroupId, offset: Offset, wait_ms: int) -> None:
+    async def wait_for_offset(self, group_id: GroupId, offset: Offset, wait_ms: int) -> None:
         """Wait until the high watermark reaches `offset`. Raises NotReady if it does not within `wait_ms`."""
-        replica = await self._replicas.until_serving(group_id, Tick(self._clock.tick() + wait_ms))
-        if offset > replica.machine.next_offset and not await self._visible(
+        replica = await self._replicas.wait_until_serving(group_id, Tick(self._clock.tick() + wait_ms))
+        if offset > replica.machine.next_offset and not await self._wait_until_visible(
             replica, Offset(offset - 1), wait_ms, stable=False
         ):
             raise NotReady(
@@ -332,7 +343,7 @@ class PartitionReader:
         # Take this before reading the log: aborted transactions that move into the segment meanwhile are forgotten.
         transactions = replica.machine.transactions if isinstance(replica.machine, PartitionMachine) else Transactions()
         began = transactions.began
-        aborted = transactions.aborted
+        aborted = transactions.aborted_history
         if offset >= end:
             return _Part([], offset, began, aborted)
         if offset >= replica.compaction_state.readable_before:
@@ -341,7 +352,7 @@ class PartitionReader:
                 return _Part.of([BatchRow.of(entry) for entry in held], offset, began, aborted)
         generation = replica.generation
         for is_last in (False, True):  # try twice: damage persists, but a transient bit flip does not
-            if segments := _evicted(replica, offset):
+            if segments := _evicted_segments(replica, offset):
                 batches = await self.remote_log().batches(replica.id, segments, offset, end, max_bytes)
                 return _Part.of(batches, offset, began, aborted)
             try:
@@ -349,7 +360,7 @@ class PartitionReader:
                     batches = await self._from_disk(
                         partial(self.reader.read_batches, generation, offset, end, max_bytes)
                     )
-                    if not batches and _evicted(replica, offset):
+                    if not batches and _evicted_segments(replica, offset):
                         return await self._read(replica, offset, max_bytes, hold, sight)
                     return _Part.of(batches, offset, began, aborted)
                 compaction = self.maintenance.compactor.settings.get(replica.id)
@@ -365,12 +376,12 @@ class PartitionReader:
                 if replica.generation != generation:
                     raise NotReady("this replica was replaced by a snapshot during the read") from None
                 # The topic may have been deleted under the read, or trimmed.
-                await self._readable(hold(replica.id), offset)
-                if _evicted(replica, offset):
+                await self._check_in_bounds(hold(replica.id), offset)
+                if _evicted_segments(replica, offset):
                     return await self._read(replica, offset, max_bytes, hold, sight)
                 if is_last:
                     if self._replicas.group(replica.id) is replica:
-                        self._replicas.damage_found(replica, loss.message)
+                        self._replicas.on_damage_found(replica, loss.message)
                     if self._replicas.damage.unlocated_in(replica) and len(replica.voters()) > 1:
                         raise NotReady("the records are damaged here: another replica will serve them") from loss
                     raise
@@ -383,16 +394,16 @@ class PartitionReader:
             return await read()
         if (slots := self._disk_reads.get(flow)) is None:
             slots = self._disk_reads[flow] = asyncio.Semaphore(DISK_READS_MAX)
-        await promptly(slots.acquire())
+        await await_with_priority(slots.acquire())
         try:
-            return await promptly(read())
+            return await await_with_priority(read())
         finally:
             slots.release()
 
     def evicted_at(self, group_id: GroupId, offset: Offset) -> int | None:
         """Estimate the append time of a record that is only in the object store, without reading it. Return None for
         any other record."""
-        for segment in _evicted(self._led(group_id), offset)[:1]:
+        for segment in _evicted_segments(self._require_leader(group_id), offset)[:1]:
             span_ms = segment.last_wall_ms - segment.first_wall_ms
             return segment.first_wall_ms + span_ms * (offset - segment.first_offset) // (
                 segment.next_offset - segment.first_offset
@@ -403,7 +414,7 @@ class PartitionReader:
         """Raises NotReady if this node has no object store."""
         return self.remote or no_remote_log()
 
-    async def _visible(self, replica: Replica, offset: Offset, wait_ms: int, *, stable: bool) -> bool:
+    async def _wait_until_visible(self, replica: Replica, offset: Offset, wait_ms: int, *, stable: bool) -> bool:
         """Wait until the record at `offset` is committed and, with `stable`, no transaction before it is open. Return
         False on timeout. Raises NotLeader."""
         seen: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
@@ -439,7 +450,7 @@ class PartitionReader:
         """Return the partition's bounds. The read is linearizable: it covers everything acknowledged before the
         call."""
         await self._replicas.barrier(group_id, timeout_ms)
-        return self._bounds(self._led(group_id))
+        return self._bounds(self._require_leader(group_id))
 
     async def offset_at(self, group_id: GroupId, wall_ms: int) -> Offset:
         """Return the first visible offset appended at `wall_ms` or later, or the high watermark if there is none.
@@ -447,7 +458,7 @@ class PartitionReader:
         This reads the leader's local state. Call ``bounds`` first if the result must cover all earlier
         acknowledgements.
         """
-        group = self._led(group_id)
+        group = self._require_leader(group_id)
         oldest = group.tail.first_offset
         offset = group.tail.offset_at(wall_ms)
         if offset is None:
@@ -461,7 +472,7 @@ class PartitionReader:
             offset = start
             if segment is not None and segment.next_offset > start:
                 offset = await self.remote_log().offset_at(group_id, segment, wall_ms)
-        bounds = self._bounds(self._led(group_id))
+        bounds = self._bounds(self._require_leader(group_id))
         wanted = bounds.high_watermark if offset is None else offset
         return max(bounds.log_start_offset, min(wanted, bounds.high_watermark))
 
@@ -471,7 +482,7 @@ class PartitionReader:
         That is the time that clients see. The log does not index it, so this is a binary search.
         """
         # A record is appended in the source before it is copied, so all records before `low` are too old.
-        machine = self._led(group_id).machine
+        machine = self._require_leader(group_id).machine
         low = await self.offset_at(group_id, wall_ms)
         high = machine.mirror.end_offset if isinstance(machine, PartitionMachine) else 0
         while (low := max(low, machine.log_start_offset)) < high:
@@ -495,7 +506,7 @@ class PartitionReader:
         return self._clock.wall_ms()
 
 
-def _evicted(replica: Replica, offset: Offset) -> list[RemoteSegment]:
+def _evicted_segments(replica: Replica, offset: Offset) -> list[RemoteSegment]:
     """If the record at `offset` has left this replica's disk, return its segment, and the next if that has left too."""
     if offset >= replica.row.anchor.offset or replica.manifest is None:
         return []
@@ -531,7 +542,7 @@ class _Part:
     began: Offset | None
     """The first offset that ever belonged to a transaction, if any. See ``Transactions.began``."""
     known: AbortedHistory
-    """The partition's aborted transactions. See ``Transactions.aborted``."""
+    """The partition's aborted transactions. See ``Transactions.aborted_history``."""
 
     @classmethod
     def of(
@@ -540,14 +551,14 @@ class _Part:
         """Build the result of a read that started at `offset`."""
         return cls(batches, batches[-1].next_offset if batches else offset, began, aborted_history)
 
-    def aborted(self) -> Sequence[Aborted]:
+    def aborted_transactions(self) -> Sequence[AbortedTransaction]:
         """Return the aborted transactions that may have records in these batches."""
         if not self.batches or self.began is None or self.next_offset <= self.began:
             return ()
         return self.known.between(self.batches[0].base_offset, self.next_offset)
 
-    def committed(self) -> list[BatchRow]:
+    def committed_batches(self) -> list[BatchRow]:
         """Return the batches without markers, gaps and aborted transactions."""
         if (self.began is None or self.next_offset <= self.began) and not any(map(_span_of, self.batches)):
             return self.batches
-        return list(filter(BatchFilter(self.aborted()).is_seen, self.batches))
+        return list(filter(BatchFilter(self.aborted_transactions()).is_seen, self.batches))

@@ -81,7 +81,7 @@ class StateUpkeep:
                 self._propose(group_id)
 
     def _propose(self, group_id: GroupId) -> None:
-        replica = self._replicas.led.get(group_id)
+        replica = self._replicas.led_replicas.get(group_id)
         if replica is None or not replica.can_serve() or not isinstance(machine := replica.machine, PartitionMachine):
             return
         stamp = replica.stamp(self._clock.tick(), self._clock.wall_ms())
@@ -93,19 +93,21 @@ class StateUpkeep:
         else:
             return
 
-        def done(answer: object) -> None:
-            asyncio.get_running_loop().call_later(PAUSE_S, self._ended, group_id, not isinstance(answer, RaftmqError))
+        def on_done(answer: object) -> None:
+            asyncio.get_running_loop().call_later(
+                PAUSE_S, self._on_step_done, group_id, not isinstance(answer, RaftmqError)
+            )
 
         draft = Proposal(commands.version_of(command), 0, commands.encode(command), stamp=stamp)
         try:
-            replica.propose_command(draft, done)
+            replica.propose_command(draft, on_done)
         except RaftError:
             self._replicas.flusher.changed_states.add(group_id)  # retry in the next run
             return
         self._in_flight.add(group_id)
         self._replicas.touch(group_id)
 
-    def _ended(self, group_id: GroupId, is_applied: bool) -> None:
+    def _on_step_done(self, group_id: GroupId, is_applied: bool) -> None:
         self._in_flight.discard(group_id)
         if is_applied:
             self._waiting[group_id] = None

@@ -9,7 +9,7 @@ from raftmq.common.ids import Offset
 from raftmq.core.partition.queues.commands import Granted, Settle, SettleKind
 from raftmq.errors import NotLeader, NotReady, OffsetOutOfRange
 from raftmq.node.queues.group_leader import GroupLeader
-from raftmq.node.queues.pending_receives import Leased
+from raftmq.node.queues.pending_receives import ReceiveLease
 from raftmq.node.queues.record_cache import DecodedBatch, Records
 from raftmq.node.queues.request_types import Delivery, first_deliveries
 from raftmq.node.scheduling.scheduler import must_pause, pause
@@ -19,7 +19,7 @@ UNREADABLE = "UNREADABLE"
 """The reason given for parking a record whose batch does not match its header."""
 
 
-async def read_deliveries(group: GroupLeader, records: Records, leased: Leased, max_bytes: int) -> list[Delivery]:
+async def read_deliveries(group: GroupLeader, records: Records, leased: ReceiveLease, max_bytes: int) -> list[Delivery]:
     """Read the records of a newly granted lease, and return them as deliveries, in order.
 
     Messages beyond `max_bytes` are released. Those in an unreadable batch are parked, because redelivery would not
@@ -50,7 +50,7 @@ async def read_deliveries(group: GroupLeader, records: Records, leased: Leased, 
                 await pause()
             try:
                 at = Offset(offset)
-                batch = await (_read_by(records, at, until) if at < offloaded_below else records.at(at))
+                batch = await (_read_by(records, at, until) if at < offloaded_below else records.batch_at(at))
             except OffsetOutOfRange:
                 batch = None
                 continue
@@ -99,7 +99,7 @@ async def _read_by(records: Records, offset: Offset, until: float) -> DecodedBat
     """Raises TimeoutError if the record cannot be read by the loop time `until`."""
     try:
         async with asyncio.timeout_at(until):
-            return await records.at(offset)
+            return await records.batch_at(offset)
     except NotReady:
         raise TimeoutError from None
 
@@ -115,7 +115,7 @@ def _cached_deliveries(cache: Records, granted: Granted, max_bytes: int) -> list
     first = offsets[0]
     end = offsets[-1] + 1
     while first < end:
-        batch = cache.known(Offset(first))
+        batch = cache.cached_batch(Offset(first))
         if batch is None or not batch.is_readable:
             return None
         wanted = slice(first - batch.base_offset, end - batch.base_offset)

@@ -48,7 +48,7 @@ from raftmq.node.partition.leader.transactions import Enlistment
 from raftmq.node.partition.local_partitions import LocalPartitions
 from raftmq.node.partition.partition_reader import Visibility
 from raftmq.node.queues.held_reader import HeldReader
-from raftmq.node.queues.outputs import ReadAges, ReadRecords, Submitted, leadership_over
+from raftmq.node.queues.outputs import ReadAges, ReadRecords, SubmittedOp, leadership_lost_error
 from raftmq.node.queues.queue_leader import QueueLeader
 from raftmq.node.queues.record_cache import (
     READ_BYTES,
@@ -170,7 +170,7 @@ class QueueDriver:
         return self.partitions.restore_gap
 
     def cached_until(self, offset: Offset) -> Offset:
-        batch = self.records.known(offset)
+        batch = self.records.cached_batch(offset)
         return Offset(0) if batch is None else batch.next_offset
 
     @property
@@ -182,23 +182,23 @@ class QueueDriver:
 
     def recent_batches(self, first: Offset, end: Offset) -> list[DecodedBatch]:
         """No transaction is open before `first`, and the result ends before any entry that could open one."""
-        if first >= self._replica.end_offset or not self.machine.whole_from <= first <= self.next_offset:
+        if first >= self._replica.end_offset or not self.machine.uncompacted_from <= first <= self.next_offset:
             return []
         entries = self._replica.tail.batches(first, end, READ_BYTES) or ()
         plain = takewhile(lambda entry: entry.version not in _MAY_BE_HIDDEN, entries)
-        return self.records.decode(self._counted(map(BatchRow.of, plain)))
+        return self.records.decode(self._count_reads(map(BatchRow.of, plain)))
 
-    def _counted(self, rows: Iterator[BatchRow]) -> Iterator[BatchRow]:
+    def _count_reads(self, rows: Iterator[BatchRow]) -> Iterator[BatchRow]:
         for row in rows:
-            if self.records.known(row.base_offset) is None:
+            if self.records.cached_batch(row.base_offset) is None:
                 self.partitions.traffic.read(self.id, [row])
             yield row
 
-    def parked(self, queue: QueueId) -> None:
+    def on_dead_letters(self, queue: QueueId) -> None:
         self._on_parked(self.id, queue)
 
-    def overflowed(self, name: str, records: int) -> None:
-        self.partitions.maintenance.overflows.passed_over(self.id, Overflow.DROP_OLDEST, name, records)
+    def on_overflow(self, name: str, records: int) -> None:
+        self.partitions.maintenance.overflows.note_dropped(self.id, Overflow.DROP_OLDEST, name, records)
 
     # -- for tasks ---------------------------------------------------------------------------------------------------
 
@@ -212,18 +212,20 @@ class QueueDriver:
         errors: list[RaftmqError] = []
         ended: asyncio.Future[None] = self._loop.create_future()
 
-        def done(answer: QueueAnswer | RaftmqError) -> None:
+        def on_done(answer: QueueAnswer | RaftmqError) -> None:
             if isinstance(answer, RaftmqError):
                 errors.append(answer)
             else:
                 answers.append(answer)
             if len(answers) + len(errors) == len(ops):
-                complete_future(ended, _error_of_all(errors, is_partial=bool(answers)) if errors else None)
+                complete_future(ended, _combined_error(errors, is_partial=bool(answers)) if errors else None)
 
         for op in ops:
-            self.leader.outputs.submit(op, done, enlistment, by)
+            self.leader.outputs.submit(op, on_done, enlistment, by)
         if ops:
-            await self._within(ended, timeout_ms, "the queue operation was appended, but not committed in time")
+            await self._await_with_timeout(
+                ended, timeout_ms, "the queue operation was appended, but not committed in time"
+            )
         return answers
 
     async def append_when_idle(self, append: Callable[[], None], deadline: Tick) -> None:
@@ -243,11 +245,11 @@ class QueueDriver:
         self.leader.outputs.when_idle(on_idle)
         try:
             late = "the request timed out while waiting for earlier requests to the queue"
-            await self._within(appended, deadline - self.tick(), late, Outcome.NOT_APPLIED)
+            await self._await_with_timeout(appended, deadline - self.tick(), late, Outcome.NOT_APPLIED)
         finally:
             self.leader.outputs.cancel_when_idle(on_idle)
 
-    async def _within(
+    async def _await_with_timeout(
         self, ended: asyncio.Future[None], timeout_ms: int, late: str, outcome: Outcome = Outcome.UNKNOWN
     ) -> None:
         timer = self._loop.call_later(
@@ -282,16 +284,16 @@ class QueueDriver:
         self._is_due = False
         if not self._replica.is_leader or self._replica.node.term != self.term:
             self.close()
-        elif self._pass():
+        elif self._run_pass():
             self.replicas.touch(self.id)
 
     def _on_appended(self) -> None:
         """This runs within the replica's round, which takes what is proposed here along."""
-        if self._replica.node.term == self.term and self.leader.appended():
+        if self._replica.node.term == self.term and self.leader.on_appended():
             self._is_due = False
-            self._pass()
+            self._run_pass()
 
-    def _pass(self) -> bool:
+    def _run_pass(self) -> bool:
         """Advance the leader and carry out its output. Return whether anything was proposed."""
         self._is_advancing = True
         try:
@@ -305,13 +307,13 @@ class QueueDriver:
         self._wait(ready.due_in_ms)
         return bool(ready.entries)
 
-    def _propose(self, entry: list[Submitted]) -> None:
+    def _propose(self, entry: list[SubmittedOp]) -> None:
         stamp = self.stamp()
-        applied = self.leader.outputs.applied
+        applied = self.leader.outputs.on_applied
         entry = [
             proposal
             for proposal in entry
-            if not isinstance(proposal.op, Reserve) or self._joins(proposal.op, proposal, stamp.log_tick)
+            if not isinstance(proposal.op, Reserve) or self._may_join_transaction(proposal.op, proposal, stamp.log_tick)
         ]
         if not entry:
             applied(entry, ())
@@ -326,7 +328,7 @@ class QueueDriver:
             if isinstance(op, Reserve):
                 self._partition_leader().note_reserve(op, index, stamp.log_tick)
 
-    def _joins(self, op: Reserve, submitted: Submitted, log_tick: int) -> bool:
+    def _may_join_transaction(self, op: Reserve, submitted: SubmittedOp, log_tick: int) -> bool:
         """Return whether the transactional acknowledgement `op` may join its producer's transaction in this partition.
         If not, report the error to the operation's callback."""
         try:
@@ -339,7 +341,7 @@ class QueueDriver:
     def _partition_leader(self) -> PartitionLeader:
         leader = self._replica.leadership
         if not isinstance(leader, PartitionLeader) or leader.term != self.term:
-            raise leadership_over()
+            raise leadership_lost_error()
         return leader
 
     def _wait(self, due_in_ms: int | None) -> None:
@@ -436,7 +438,7 @@ def _draft(ops: tuple[QueueOp, ...], stamp: Stamp, partition: GroupId) -> Propos
     return draft
 
 
-def _error_of_all(errors: Sequence[RaftmqError], *, is_partial: bool) -> RaftmqError:
+def _combined_error(errors: Sequence[RaftmqError], *, is_partial: bool) -> RaftmqError:
     """Return the error for a call whose operations were spread over several log entries. Its outcome is NOT_APPLIED
     only if none of them was applied. `is_partial` means that other ops succeeded.
     """

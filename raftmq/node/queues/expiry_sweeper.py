@@ -20,7 +20,7 @@ from math import inf
 
 from raftmq.common.ids import Offset, Tick
 from raftmq.common.settings_schema import NUMBER_MAX
-from raftmq.core.partition.queues.command_handlers import excess, sweeps_only_known, swept_max
+from raftmq.core.partition.queues.command_handlers import excess_offsets, sweep_limit, sweeps_only_known
 from raftmq.core.partition.queues.commands import Cause, QueueAnswer, Sweep, Swept
 from raftmq.core.partition.queues.delivery_state import Now, QueueGroup
 from raftmq.core.partition.queues.settings import DUE_RULES
@@ -100,11 +100,11 @@ class Sweeper:
         need, or if the delivery state is full.
         """
         partition = self._partition
-        is_over = self._limits_values or self._kept(state) is not None
+        is_over = self._limits_values or self._backlog_to_keep(state) is not None
         below = partition.next_offset if is_over else min(partition.machine.prioritized_below, partition.next_offset)
         return below if state.frontier < below and has_room(state) else 0
 
-    def holds_back(self, state: QueueGroup, call: PendingReceive) -> bool:
+    def must_sweep_first(self, state: QueueGroup, call: PendingReceive) -> bool:
         """Return whether expired or excess records must be removed before messages are leased to `call`, and start the
         removal if so."""
         is_too_old = self._may_be_too_old(state, call.wall_ms, call.horizon) or self._has_aged(state, call.wall_ms)
@@ -137,7 +137,7 @@ class Sweeper:
         if self._round is not None and not self._round.is_waiting:
             self._step(self._round)
 
-    def tend(self, state: QueueGroup) -> None:
+    def start_round_if_due(self, state: QueueGroup) -> None:
         """Begin a round if one is due. Call this after the calls are served."""
         if self.due_in_ms(state) == 0:
             self._begin(GRACE_MS)
@@ -188,14 +188,14 @@ class Sweeper:
         state = self._group.state
         submit = self._group.outputs.submit
         end = round_.end
-        stepped = partial(self._stepped, round_)
+        stepped = partial(self._on_step_done, round_)
         round_.is_waiting = True
         if state is None or self._partition.tick() >= round_.began + ROUND_MAX_MS:
             self._end(round_, None)
         elif self._expire(round_, state):
             pass
         elif (op := self._overflow_op(state, min(end, state.frontier))) is not None:
-            submit(op, partial(self._overflowed, round_))
+            submit(op, partial(self._on_overflow_step_done, round_))
         elif self._has_aged(state, round_.expires_at_ms):
             submit(self._expiry_op(state, state.expired_below, round_.expires_at_ms), stepped)
         elif state.frontier < (below := min(end, self._wanted_below(state, is_counted=bool(round_.counters)))):
@@ -205,7 +205,7 @@ class Sweeper:
         else:
             self._end(round_, None)
 
-    def _stepped(self, round_: _Round, result: object) -> None:
+    def _on_step_done(self, round_: _Round, result: object) -> None:
         assert round_.is_waiting
         round_.is_waiting = False
         if isinstance(result, RaftmqError) and round_ is self._round:
@@ -246,12 +246,12 @@ class Sweeper:
         """Return whether a single removal operation is enough to bring the queue group within its limit."""
         if not self._group.record.settings.drops_exactly:  # a fast path for most groups
             return True
-        most = swept_max(state, Cause.OVERFLOWED) - self._lookahead.arriving
+        most = sweep_limit(state, Cause.OVERFLOWED) - self._lookahead.arriving
         message_count = state.ready + len(state.waiting)
         if self._limits_values and message_count > most:
             op = self._values_op(state, state.frontier)
-            return most >= 0 and len(excess(state, op.below, op.keep, op.keep_bytes, most + 1)) <= most
-        kept = self._kept(state)
+            return most >= 0 and len(excess_offsets(state, op.below, op.keep, op.keep_bytes, most + 1)) <= most
+        kept = self._backlog_to_keep(state)
         return kept is None or message_count - kept <= most
 
     def _values_op(self, state: QueueGroup, horizon: int) -> Sweep:
@@ -268,7 +268,7 @@ class Sweeper:
         )
         return Sweep(self._group.queue, Cause.OVERFLOWED, Offset(horizon), keep, keep_bytes)
 
-    def _kept(self, state: QueueGroup) -> int | None:
+    def _backlog_to_keep(self, state: QueueGroup) -> int | None:
         """Return how many unleased records the queue group may keep if it is over its backlog limit and drops only the
         excess. Otherwise return None.
         """
@@ -277,7 +277,7 @@ class Sweeper:
         if not record.settings.drops_exactly or self._limits_values:
             return None
         room = QueueGroupDepth(self._group.queue, record.name, record.settings.depth, state, counts_leased=False)
-        return room.fitting(partition.extents, partition.next_offset)
+        return room.count_within_limits(partition.extents, partition.next_offset)
 
     def _overflow_op(self, state: QueueGroup, horizon: int) -> Sweep | None:
         """Return the queue operation that drops the queue group's excess records before offset `horizon`, or None if it
@@ -288,8 +288,8 @@ class Sweeper:
         arriving, unseen = self._beyond_frontier(state, horizon)
         if self._limits_values:
             op = self._values_op(state, horizon)
-            return op if arriving or excess(state, horizon, op.keep, op.keep_bytes, 1) else None
-        kept = self._kept(state)
+            return op if arriving or excess_offsets(state, horizon, op.keep, op.keep_bytes, 1) else None
+        kept = self._backlog_to_keep(state)
         if kept is None:
             return None
         kept = max(0, kept - unseen)
@@ -304,17 +304,17 @@ class Sweeper:
         them, because some may not be messages.
         """
         partition = self._partition
-        covered = max(state.frontier, min(horizon, self._lookahead.covered(state)))
+        covered = max(state.frontier, min(horizon, self._lookahead.tracked_below(state)))
         unseen = 0 if has_room(state) else partition.extents.hidden.visible(covered, partition.next_offset)
         return covered - state.frontier, max(0, unseen)
 
-    def _overflowed(self, round_: _Round, answer: QueueAnswer | RaftmqError) -> None:
+    def _on_overflow_step_done(self, round_: _Round, answer: QueueAnswer | RaftmqError) -> None:
         self._note_overflow(answer)
-        self._stepped(round_, answer)
+        self._on_step_done(round_, answer)
 
     def _note_overflow(self, answer: QueueAnswer | RaftmqError) -> None:
         if isinstance(answer, Swept) and answer.records:
-            self._partition.overflowed(self._group.record.name, answer.records)
+            self._partition.on_overflow(self._group.record.name, answer.records)
 
     # -- expiry ------------------------------------------------------------------------------------------------------
 
@@ -356,14 +356,14 @@ class Sweeper:
         if not round_.has_read_ages and self._may_be_too_old(state, wall_ms, round_.end):
             first = Offset(_first_expirable(state))
             until_ms = wall_ms - self._group.record.settings.message_ttl_ms
-            outputs.read(ReadAges(first, until_ms, partial(self._ages_read, round_, state, first, until_ms)))
+            outputs.read(ReadAges(first, until_ms, partial(self._on_ages_read, round_, state, first, until_ms)))
             return True
         round_.has_read_ages = True
         if round_.ages is None:
             return False
         aged, ages, until_ms = round_.ages
         below = min(round_.end, ages.old_below)
-        stepped = partial(self._stepped, round_)
+        stepped = partial(self._on_step_done, round_)
         if aged is state and state.expired_below < below:
             if sweeps_only_known(state, Cause.EXPIRED) and state.expired_below >= state.frontier:
                 step = STEP_AHEAD if state.settings.parks_expired else ENQUEUE_MAX
@@ -377,7 +377,7 @@ class Sweeper:
             self._swept = max(self._swept, (until_ms, round_.end))
         return False
 
-    def _ages_read(
+    def _on_ages_read(
         self, round_: _Round, state: QueueGroup, first: Offset, until_ms: int, ages: Ages | RaftmqError
     ) -> None:
         error = None
@@ -386,7 +386,7 @@ class Sweeper:
             round_.has_read_ages = True
         elif _first_expirable(state) == first:  # otherwise the record was trimmed, and the next step reads again
             error = NotReady(f"the age of the record at offset {first} cannot be read: {ages.message}")
-        self._stepped(round_, error)
+        self._on_step_done(round_, error)
 
 
 def _reads_ahead(settings: QueueSettings) -> bool:

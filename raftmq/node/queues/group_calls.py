@@ -30,7 +30,7 @@ from raftmq.core.partition.queues.commands import (
     Swept,
 )
 from raftmq.core.partition.queues.delivery_state import QueueGroup
-from raftmq.core.partition.queues.record_state import Processed
+from raftmq.core.partition.queues.record_state import ProcessedKey
 from raftmq.errors import (
     DeadlineExceeded,
     LeadershipLost,
@@ -49,15 +49,15 @@ from raftmq.node.partition.leader.partition_leader import AlreadyProcessed
 from raftmq.node.queues.acknowledgements import repeat_answers, statuses_of
 from raftmq.node.queues.deliveries import quarter_of_lease, read_deliveries
 from raftmq.node.queues.driver import QueueDriver
-from raftmq.node.queues.outputs import leadership_over
-from raftmq.node.queues.pending_receives import Leased, PendingReceive
+from raftmq.node.queues.outputs import leadership_lost_error
+from raftmq.node.queues.pending_receives import PendingReceive, ReceiveLease
 from raftmq.node.queues.request_types import (
     Delivery,
     ExtendRequest,
     GroupDepth,
     PublishRequest,
-    Received,
     ReceiveRequest,
+    ReceiveResult,
     ReserveRequest,
     SettleRequest,
     by_lease,
@@ -87,7 +87,7 @@ class GroupCalls:
 
     # -- receive -----------------------------------------------------------------------------------------------------
 
-    async def receive(self, request: ReceiveRequest, acks: SettleRequest | None = None) -> Received:
+    async def receive(self, request: ReceiveRequest, acks: SettleRequest | None = None) -> ReceiveResult:
         """Lease messages as soon as there are any, or return none after ``request.wait_ms``. Raises QueuePaused.
 
         `acks` share an entry with the lease if they can. If they fail, or the caller is cancelled, the messages that it
@@ -98,7 +98,7 @@ class GroupCalls:
         Any other error then has an unknown outcome.
         """
         if self.driver.is_closed:
-            raise leadership_over()
+            raise leadership_lost_error()
         acked: list[Status] = []
         try:
             if acks is not None and (request.leaves or self.leader.record.settings.paused):
@@ -109,17 +109,17 @@ class GroupCalls:
             if not acked:
                 raise
             if isinstance(error, NotLeader | Unavailable):
-                return Received(b"", 0, 0, [], acked=acked)
+                return ReceiveResult(b"", 0, 0, [], acked=acked)
             raise with_outcome(error, Outcome.UNKNOWN) from None
 
-    async def _receive(self, request: ReceiveRequest, acks: SettleRequest | None, acked: list[Status]) -> Received:
+    async def _receive(self, request: ReceiveRequest, acks: SettleRequest | None, acked: list[Status]) -> ReceiveResult:
         """Add the statuses of `acks` to `acked` as soon as they are committed, so that they outlast an error."""
         leader = self.leader
         loop = asyncio.get_running_loop()
         if request.leaves:
-            leader.leave(request.worker)
-            return Received(b"", 0, 0, [], leader.ready)
-        answer: asyncio.Future[Leased | RaftmqError] = loop.create_future()
+            leader.on_worker_left(request.worker)
+            return ReceiveResult(b"", 0, 0, [], leader.ready)
+        answer: asyncio.Future[ReceiveLease | RaftmqError] = loop.create_future()
         arrived = self.driver.tick()
         respond = partial(_respond, answer)
         call = leader.receive(request, respond)
@@ -132,7 +132,7 @@ class GroupCalls:
             if acks is not None:
                 acked += await self.settle(acks, call)
                 if self.driver.remote_reads:
-                    leader.give_up(call)  # a worker that waits for its acks' results lets its other leases run out
+                    leader.end_empty(call)  # a worker that waits for its acks' results lets its other leases run out
             leased = _lease_of(await answer)
             deliveries = await self._deliveries(leased, call)
         except BaseException as error:
@@ -145,11 +145,13 @@ class GroupCalls:
         waited_ms = call.proposed - arrived  # below 0: the lease is older than this attempt
         lease_ms = max(0, call.request.lease_ms + min(0, waited_ms))
         is_suspect = (
-            len(deliveries) == 1 and deliveries[0].failures > 0 and leader.suspects.includes(deliveries[0].offset)
+            len(deliveries) == 1 and deliveries[0].failures > 0 and leader.suspects.is_suspect(deliveries[0].offset)
         )
-        return Received(leased.secret, lease_ms, max(0, waited_ms), deliveries, leader.ready, acked or None, is_suspect)
+        return ReceiveResult(
+            leased.secret, lease_ms, max(0, waited_ms), deliveries, leader.ready, acked or None, is_suspect
+        )
 
-    async def _deliveries(self, leased: Leased, call: PendingReceive) -> list[Delivery]:
+    async def _deliveries(self, leased: ReceiveLease, call: PendingReceive) -> list[Delivery]:
         """Read a lease's records once there is memory for the response. If that takes a quarter of the lease, release
         them as undelivered."""
         records = self.driver.records
@@ -282,7 +284,7 @@ class GroupCalls:
     async def enqueue_step(self, state: QueueGroup, below: int) -> None:
         """Wait for ``Lookahead.step``."""
         if self.driver.is_closed:
-            raise leadership_over()
+            raise leadership_lost_error()
         ended: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self.leader.lookahead.step(state, below, partial(complete_future, ended))
         await ended
@@ -316,7 +318,7 @@ class GroupCalls:
         (answer,) = await self.driver.execute([op], timeout_ms)
         return answer
 
-    async def processed(self, keys: Sequence[bytes], timeout_ms: int) -> list[tuple[int, Processed]]:
+    async def look_up_processed(self, keys: Sequence[bytes], timeout_ms: int) -> list[tuple[int, ProcessedKey]]:
         """Look up which of the idempotency `keys` are marked as processed, and return the position in `keys` and the
         stored details of each. The read is linearizable.
         """
@@ -335,7 +337,7 @@ class GroupCalls:
         state = self.state
         hidden = self.driver.extents.hidden
         if state is None:
-            return GroupDepth(None, hidden.visible(machine.whole_from, machine.next_offset))
+            return GroupDepth(None, hidden.visible(machine.uncompacted_from, machine.next_offset))
         counts = machine.queues.depth(self.queue)
         unseen = hidden.visible(state.frontier, machine.next_offset)
         depth = GroupDepth(counts, unseen, enqueued_from_floor=hidden.visible(counts.floor, state.frontier))
@@ -348,7 +350,7 @@ class GroupCalls:
         log_tick, wall_ms = self.driver.stamp()
         return depth._replace(breaker_until_ms=wall_ms + until - log_tick, is_trying=until <= log_tick)
 
-    async def counted(self, timeout_ms: int) -> GroupDepth:
+    async def settled_depth(self, timeout_ms: int) -> GroupDepth:
         """Return ``depth`` after all earlier acknowledgements and all timers that are due have been applied."""
         await self.driver.replicas.barrier(self.driver.id, timeout_ms)
         await self.catch_up()
@@ -390,24 +392,24 @@ class GroupCalls:
         if not isinstance(answer, Rejected):
             return True
         state = self.state
-        batch = await driver.records.attempt(offset)
+        batch = await driver.records.try_batch_at(offset)
         if state is None or offset in state.open or isinstance(batch, RaftmqError):
             return False
         own_ms = batch.records[offset - batch.base_offset].deliver_at_ms
         return (own_ms or batch.wall_ms + self.leader.lookahead.delay_at(offset)) > driver.stamp().wall_ms
 
 
-def _respond(answer: asyncio.Future[Leased | RaftmqError], outcome: Leased | RaftmqError) -> None:
+def _respond(answer: asyncio.Future[ReceiveLease | RaftmqError], outcome: ReceiveLease | RaftmqError) -> None:
     if not answer.done():
         answer.set_result(outcome)
 
 
-def _time_out(answer: asyncio.Future[Leased | RaftmqError]) -> None:
+def _time_out(answer: asyncio.Future[ReceiveLease | RaftmqError]) -> None:
     late = "messages are ready, but their lease was not committed in time"
     _respond(answer, DeadlineExceeded(late, outcome=Outcome.NOT_APPLIED))
 
 
-def _lease_of(outcome: Leased | RaftmqError) -> Leased:
+def _lease_of(outcome: ReceiveLease | RaftmqError) -> ReceiveLease:
     if isinstance(outcome, LeadershipLost):
         raise NotLeader(outcome.message)  # if a lease was granted, no client has its secret
     if isinstance(outcome, RaftmqError):

@@ -46,16 +46,16 @@ from raftmq.node.queues.orphaned_leases import OrphanedLeases
 from raftmq.node.queues.outputs import Outputs
 from raftmq.node.queues.pending_receives import (
     NOTHING,
-    Leased,
     PendingReceive,
     PendingReceives,
+    ReceiveLease,
     ReceiveRetries,
     Respond,
 )
 from raftmq.node.queues.preloader import Preloader
 from raftmq.node.queues.read_ahead import Lookahead
 from raftmq.node.queues.request_types import ReceiveRequest
-from raftmq.node.queues.settings import acks_are_awaited, age_of, settings_of
+from raftmq.node.queues.settings import acks_are_awaited, settings_of, settings_version
 from raftmq.node.queues.single_active_worker import WorkerLine
 from raftmq.node.queues.suspects import Suspects
 from raftmq.node.queues.views import PartitionView
@@ -105,7 +105,7 @@ class GroupLeader:
         self._line: WorkerLine | None = None
         self._is_held = False
         """Whether the first call that could be served is waiting for an enqueue, a sweep or the object store."""
-        self._told = (0, 0)
+        self._last_dead_letter_notice = (0, 0)
         """How many records had been parked, and the version of the settings, when dead letters were last reported."""
         self._is_configuring = False
         self._breaker: tuple[int, int] | None = None
@@ -147,17 +147,17 @@ class GroupLeader:
             self.record = record
             self._rejection = None
             if record.settings.paused:
-                self._rejection = self._paused()
+                self._rejection = self._paused_error()
                 self.fail_pending(self._rejection)
             self.outputs.wake()
 
-    def _paused(self) -> QueuePaused:
+    def _paused_error(self) -> QueuePaused:
         return QueuePaused(f"group {self.record.name} is paused", field="group", retry_after_ms=PAUSED_RETRY_MS)
 
     def watch(self, watcher: Callable[[], None]) -> None:
         """Add one of the `watchers`. A pass follows only if the group has a timer, which that pass then sets."""
         self.watchers[watcher] = None
-        if self.partition.machine.queues.due() != NEVER:
+        if self.partition.machine.queues.next_deadlines() != NEVER:
             self.outputs.wake()
 
     def receive(self, request: ReceiveRequest, respond: Respond) -> PendingReceive:
@@ -172,10 +172,12 @@ class GroupLeader:
             call = self._retries.take(self.queue, request.attempt_id, now)
             if call is None and (leased := self._inherited.take(request.attempt_id, self.state, log_tick)):
                 call = self._rebuild_call(request, respond, leased)
-        left = call.outcome.still_open(self.state, log_tick) if call and isinstance(call.outcome, Leased) else None
+        left = (
+            call.outcome.still_open(self.state, log_tick) if call and isinstance(call.outcome, ReceiveLease) else None
+        )
         if call is None or (request.reuses_id and left is not None and not left.granted.offsets):
             if self.record.settings.paused:
-                raise self._paused()
+                raise self._paused_error()
             call = PendingReceive(request, respond, self.partition.next_offset, wall_ms, now, now)
             self._pending.add(call)
             self.outputs.wake()
@@ -191,7 +193,7 @@ class GroupLeader:
             self._retries.add(self.queue, call, now)
         return call
 
-    def _rebuild_call(self, request: ReceiveRequest, respond: Respond, leased: Leased) -> PendingReceive:
+    def _rebuild_call(self, request: ReceiveRequest, respond: Respond, leased: ReceiveLease) -> PendingReceive:
         """Return the call to which an earlier leader granted `leased`, as if it had ended here."""
         now = self.partition.tick()
         log_tick, wall_ms = self.partition.stamp()
@@ -204,7 +206,7 @@ class GroupLeader:
         self._pending.mark_due(call)
         self.outputs.wake()
 
-    def give_up(self, call: PendingReceive) -> None:
+    def end_empty(self, call: PendingReceive) -> None:
         """End a call without messages, unless a grant for it is in flight or was applied."""
         if call in self._pending:
             self._end(call, NOTHING)
@@ -219,13 +221,13 @@ class GroupLeader:
         """
         if call.outcome is None:
             self._end(call, NOTHING)
-        elif isinstance(call.outcome, Leased):
+        elif isinstance(call.outcome, ReceiveLease):
             self.release(call.outcome, call.outcome.granted.offsets)
             call.outcome = NOTHING
         if has_failed:
             self._retries.forget(self.queue, call)
 
-    def leave(self, worker: str) -> None:
+    def on_worker_left(self, worker: str) -> None:
         """Abandon a departing worker's calls, and remove it from the line of workers."""
         for call in [*self._pending, *self._granted]:
             if call.request.worker == worker and call.outcome is None:
@@ -234,7 +236,7 @@ class GroupLeader:
             line.leave(worker)
         self.outputs.wake()
 
-    def release(self, leased: Leased, offsets: Sequence[int]) -> None:
+    def release(self, leased: ReceiveLease, offsets: Sequence[int]) -> None:
         """Release messages that no caller has received."""
         if offsets:
             op = Settle(self.queue, leased.granted.lease, leased.secret, SettleKind.RELEASE, list(offsets))
@@ -255,7 +257,7 @@ class GroupLeader:
         linger_ms = min(RIDE_ALONG_MS, call.request.wait_ms) if self.partition.is_node_loaded else ACK_LINGER_MS
         leases = state.leases
         later = self.partition.stamp().log_tick + linger_ms + LEASE_MARGIN_MS
-        lasts = all(op.lease not in leases.moved and leases.named(op.lease, op.secret, later) for op in acks)
+        lasts = all(op.lease not in leases.moved and leases.find_live(op.lease, op.secret, later) for op in acks)
         return Tick(self.partition.tick() + linger_ms if lasts else 0)
 
     def close(self, error: RaftmqError) -> None:
@@ -285,13 +287,13 @@ class GroupLeader:
         if isinstance(answer, RaftmqError) and answer.outcome is Outcome.NOT_APPLIED:
             self.fail_pending(answer)
 
-    def _end(self, call: PendingReceive, outcome: Leased | RaftmqError) -> None:
+    def _end(self, call: PendingReceive, outcome: ReceiveLease | RaftmqError) -> None:
         """End a call without messages. Its acknowledgements must not delay its response."""
         assert (call in self._pending) != (call in self._granted), "a call either waits or has a grant in flight"
         if call in self._pending:
             self._pending.remove(call)
         call.end(outcome)
-        self.outputs.hurry()
+        self.outputs.stop_lingering()
         self.outputs.wake()
 
     # -- passes ------------------------------------------------------------------------------------------------------
@@ -311,16 +313,16 @@ class GroupLeader:
             if not is_drained:
                 self.configure()
             self._update_line()
-            if state is not None and not is_drained and (calls := self._served()):
+            if state is not None and not is_drained and (calls := self._eligible_receives()):
                 wanted = calls.wanted
                 urgent = self.sweeper.urgent_below(state)
-                self.lookahead.for_calls(state, wanted, urgent)
+                self.lookahead.read_ahead_for_calls(state, wanted, urgent)
                 self._grant_ready(state, calls, wanted, urgent)
             for call in [call for call in self._pending.due() if not self._may_get_some(state, call)]:
                 self._end(call, NOTHING)
         self._update_line()
         if state is not None:
-            self.sweeper.tend(state)
+            self.sweeper.start_round_if_due(state)
             self._report_parked(state)
 
     def _is_drained(self, state: QueueGroup) -> bool:
@@ -332,7 +334,7 @@ class GroupLeader:
             return False
         if state.settings.version < self.record.version:
             return False
-        due = partition.machine.queues.due()
+        due = partition.machine.queues.next_deadlines()
         return due == NEVER or not due.is_over(Now(*partition.stamp()))
 
     def _update_line(self) -> WorkerLine | None:
@@ -353,7 +355,7 @@ class GroupLeader:
     def _serves_all(self) -> bool:
         return self._line is None and not self.suspects.holders
 
-    def _served(self) -> PendingReceives:
+    def _eligible_receives(self) -> PendingReceives:
         """Return the waiting receive calls that are eligible for messages. Those of a worker that holds a suspect are
         not, and a queue group with a single active worker (like RabbitMQ's single active consumer) serves only that.
         """
@@ -377,8 +379,8 @@ class GroupLeader:
                 return
             # Wait for records that are being read if the call can take them: one entry and one response serve both.
             needed = pending.horizon if self.lookahead.is_reading and left < pending.request.messages else urgent
-            is_early = self.lookahead.covered(state) < min(needed, pending.horizon) and self._is_patient(pending)
-            if is_early or self.sweeper.holds_back(state, pending):
+            is_early = self.lookahead.tracked_below(state) < min(needed, pending.horizon) and self._is_patient(pending)
+            if is_early or self.sweeper.must_sweep_first(state, pending):
                 self._is_held = True
                 return
             fitting = max(1, pending.request.bytes // self.partition.mean_record_bytes)
@@ -387,7 +389,7 @@ class GroupLeader:
             if self.suspects.is_next(state):
                 count = 1
             if self.partition.evicted_below:
-                count = self._preloader.allowed(state, self._granting, count, self.lookahead.arriving)
+                count = self._preloader.grantable_count(state, self._granting, count, self.lookahead.arriving)
                 if not count:
                     self._is_held = True
                     return
@@ -414,10 +416,10 @@ class GroupLeader:
         once whenever more messages are dead-lettered or the settings change.
         """
         report = state.counters[QueueCounter.PARKED], self.record.version
-        if report != self._told:
-            self._told = report
+        if report != self._last_dead_letter_notice:
+            self._last_dead_letter_notice = report
             if state.parked.offsets and self.record.settings.has_dead_letters:
-                self.partition.parked(self.queue)
+                self.partition.on_dead_letters(self.queue)
 
     def _grant(self, call: PendingReceive, count: int) -> None:
         assert 0 < count <= call.request.messages
@@ -443,13 +445,13 @@ class GroupLeader:
         if isinstance(answer, Granted) and answer.offsets:
             assert len(answer.offsets) <= grant.max
             if call.outcome is not None:
-                self.release(Leased(answer, grant.secret), answer.offsets)
+                self.release(ReceiveLease(answer, grant.secret), answer.offsets)
             elif (count := self.suspects.deliverable(grant.worker, answer)) < len(answer.offsets):
-                answer = self.suspects.trim(Leased(answer, grant.secret), count)
+                answer = self.suspects.trim(ReceiveLease(answer, grant.secret), count)
         if call.outcome is not None:
             pass
         elif isinstance(answer, Granted) and answer.offsets:
-            leased = Leased(answer, grant.secret)
+            leased = ReceiveLease(answer, grant.secret)
             self._pending.note_grant(call.request, len(answer.offsets))
             self.suspects.note_delivery(grant.worker, leased)
             call.end(leased)
@@ -488,7 +490,9 @@ class GroupLeader:
     def is_configured(self) -> bool:
         """Whether the partition has the queue group's latest settings."""
         state = self.state
-        return state is not None and state.settings.age >= age_of(self.record, self.partition.settings_context())
+        return state is not None and state.settings.version_key >= settings_version(
+            self.record, self.partition.settings_context()
+        )
 
     def configure(self) -> None:
         """Propose the queue group's settings if the partition does not have the latest."""
@@ -496,11 +500,11 @@ class GroupLeader:
             return
         self._is_configuring = True
 
-        def done(answer: QueueAnswer | RaftmqError) -> None:
+        def on_done(answer: QueueAnswer | RaftmqError) -> None:
             self._is_configuring = False
             self.fail_if_refused(answer)
 
-        self.outputs.submit(self.configure_op(), done)
+        self.outputs.submit(self.configure_op(), on_done)
 
     def configure_op(self) -> Configure:
         settings = settings_of(self.record, self.partition.settings_context())

@@ -43,7 +43,7 @@ class HeldReader:
                 return record
             try:
                 # The offset may be damaged, or one that follows it.
-                self._ahead = records = await self._read([offset] if is_last else self._following(offset))
+                self._ahead = records = await self._read([offset] if is_last else self._offsets_to_read_ahead(offset))
             except DataLoss:
                 continue
             if offset in records:
@@ -54,7 +54,7 @@ class HeldReader:
         if not replica.status.is_running or replica.row.generation != self._generation:
             raise NotLeader("this node does not lead the partition any more")
         problem = f"the copy of the record at offset {offset} that a queue keeps outside the log cannot be read"
-        self._replicas.damage_found(replica, problem)
+        self._replicas.on_damage_found(replica, problem)
         raise DataLoss(problem)
 
     async def first_since(self, first: int, end: Offset, wall_ms: int) -> Offset:
@@ -78,7 +78,7 @@ class HeldReader:
                 low = offset + 1
         return first_offset
 
-    def _following(self, first: int) -> list[int]:
+    def _offsets_to_read_ahead(self, first: int) -> list[int]:
         held = self._held.offsets
         offsets = list[int]()
         size = 0

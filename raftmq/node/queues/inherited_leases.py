@@ -10,7 +10,7 @@ from raftmq.common.ids import LeaseId
 from raftmq.core.partition.queues.command_handlers import describe_grant
 from raftmq.core.partition.queues.delivery_state import QueueGroup
 from raftmq.node.queues.lease_secrets import TAG_BYTES, attempt_tag
-from raftmq.node.queues.pending_receives import Leased
+from raftmq.node.queues.pending_receives import ReceiveLease
 
 
 class InheritedLeases:
@@ -22,7 +22,7 @@ class InheritedLeases:
             if lease.outstanding and not lease.origin and not lease.producer_id:
                 self._by_tag[lease.secret[-TAG_BYTES:]] = number
 
-    def take(self, attempt_id: str, state: QueueGroup | None, log_tick: int) -> Leased | None:
+    def take(self, attempt_id: str, state: QueueGroup | None, log_tick: int) -> ReceiveLease | None:
         """Return what is left of the lease that the call with `attempt_id` got, or None. Each is returned only once."""
         if not self._by_tag or state is None:
             return None
@@ -31,4 +31,4 @@ class InheritedLeases:
             return None
         if not lease.outstanding or lease.deadline <= log_tick:
             return None
-        return Leased(describe_grant(state, number, lease, lease.open_offsets()), lease.secret)
+        return ReceiveLease(describe_grant(state, number, lease, lease.open_offsets()), lease.secret)

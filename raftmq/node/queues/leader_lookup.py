@@ -60,19 +60,19 @@ class LocalQueues:
         """Return the object that serves a queue group's calls in a partition, waiting briefly if this node has only
         just been elected leader.
         """
-        await self._replicas.until_serving(partition, Tick(self.clock.tick() + SERVING_MS))
+        await self._replicas.wait_until_serving(partition, Tick(self.clock.tick() + SERVING_MS))
         return GroupCalls(self.driver(partition), record)
 
     def ready(self, partition: GroupId, record: QueueGroupRecord) -> int:
         """Return the number of a queue group's messages in a partition that are ready for delivery or not yet read from
         the log, or 0 if this node does not serve the partition.
         """
-        replica = self._replicas.led.get(partition)
+        replica = self._replicas.led_replicas.get(partition)
         return self.driver(partition).leader.group(record).ready if replica is not None and replica.can_serve() else 0
 
     def idle(self, partition: GroupId, record: QueueGroupRecord) -> GroupLeader | None:
         """Return a queue group's leader if this node serves the partition and the group is idle, and otherwise None."""
-        replica = self._replicas.led.get(partition)
+        replica = self._replicas.led_replicas.get(partition)
         group = self.driver(partition).leader.group(record) if replica is not None and replica.can_serve() else None
         return group if group is not None and group.is_idle else None
 

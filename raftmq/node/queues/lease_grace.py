@@ -48,7 +48,7 @@ def node_of(worker: str) -> NodeId | None:
 
 def is_excused(heartbeats: NodeHeartbeats, me: NodeId, now: Tick, holder: NodeId) -> bool:
     """Return whether the node `holder` is alive, and overload may be why it has not extended a lease."""
-    alive = [node for node in heartbeats.nodes if heartbeats.silence(node, now) < SILENT_MS]
+    alive = [node for node in heartbeats.nodes if heartbeats.silence_ms(node, now) < SILENT_MS]
     delays_ms = [peer.lateness + peer.waiting_ms for peer in map(heartbeats.peer, alive)]
     delays_ms.append(heartbeats.loop_delay + heartbeats.waiting_ms())
     return holder in (me, *alive) and max(delays_ms) >= LATE_MS
@@ -89,10 +89,10 @@ class LapsedLeases:
             group.outputs.submit(op)
         if ops:
             self._is_ending = True
-            group.outputs.submit(ops[-1], partial(self._ended, None if left else excuses))
+            group.outputs.submit(ops[-1], partial(self._on_step_done, None if left else excuses))
         return 0
 
-    def _ended(self, excuses: Callable[[NodeId], bool] | None, answer: QueueAnswer | RaftmqError) -> None:
+    def _on_step_done(self, excuses: Callable[[NodeId], bool] | None, answer: QueueAnswer | RaftmqError) -> None:
         """Go on with the next step, if there may be one. Its entry also requeues the records of this step."""
         self._is_ending = False
         if excuses is not None and isinstance(answer, Retimed) and Status.OK in answer.statuses:

@@ -32,8 +32,8 @@ from raftmq.core.partition.queues.delivery_state import Now
 from raftmq.core.partition.queues.state_machine import Queues
 from raftmq.core.partition.state_machine import PartitionMachine
 from raftmq.errors import RaftmqError
-from raftmq.node.background_tasks import supervised
-from raftmq.node.partition.leader.depth_limits import QueueGroupDepth, rooms
+from raftmq.node.background_tasks import start_supervised
+from raftmq.node.partition.leader.depth_limits import QueueGroupDepth, depth_calculators
 from raftmq.node.partition.log_maintenance import LogMaintenance
 from raftmq.node.partition.maintenance_schedule import Deadlines
 from raftmq.node.queues.driver import QueueDriver
@@ -46,7 +46,7 @@ from raftmq.node.queues.record_cache import pack_held
 from raftmq.node.replica.log import Extents
 from raftmq.node.replica.manager import ReplicaManager
 from raftmq.node.replica.replica import Replica
-from raftmq.node.scheduling.scheduler import RIDE_ALONG_MS, paced
+from raftmq.node.scheduling.scheduler import RIDE_ALONG_MS, iterate_with_pauses
 
 _log = structlog.get_logger(__name__)
 
@@ -113,8 +113,8 @@ class QueueMaintenance:
         while True:
             await next_turn(INTERVAL_S)
             self._queues.expire()
-            async for partition in paced(self._take_due()):
-                self._look_at(partition)
+            async for partition in iterate_with_pauses(self._take_due()):
+                self._check_partition(partition)
 
     def _take_due(self) -> list[GroupId]:
         """Return the partitions that have changed or whose deadline has passed."""
@@ -123,34 +123,34 @@ class QueueMaintenance:
         changed = self._maintenance.changed_queues
         self._maintenance.changed_queues = set()
         changed.update(self._deadlines.take_due(clock.tick(), clock.wall_ms()))
-        return sorted(replicas.led.keys() & changed)
+        return sorted(replicas.led_replicas.keys() & changed)
 
-    def follow(self, before: MetadataImage, image: MetadataImage) -> None:
+    def on_metadata_changed(self, before: MetadataImage, image: MetadataImage) -> None:
         """Apply a change of the cluster metadata. New and altered queue groups are updated at once, and other changes
         are handled in the next maintenance run."""
         groups = differences(before.queue_groups, image.queue_groups)
         for topic in map(image.topic_by_id, sorted({group.topic_id for _, group in groups if group})):
             for partition in () if topic is None else topic.partitions:
-                self._look_at(partition.group)
+                self._check_partition(partition.group)
         # A group's stored settings also depend on the number of partitions and on the cluster version.
         topics = [new for _, new in differences(before.topics, image.topics)]
         topics += [image.topic_by_id(old.topic_id) for old, new in groups if old and not new]
         changed = self._maintenance.changed_queues
         changed.update(partition.group for topic in topics if topic for partition in topic.partitions)
         if image.cluster_version != before.cluster_version:
-            changed.update(self._replicas.led)
+            changed.update(self._replicas.led_replicas)
 
-    def leadership_began(self, replica: Replica) -> None:
+    def on_leadership_began(self, replica: Replica) -> None:
         """Maintain a partition's queue groups as soon as this node starts serving as its leader."""
 
         def serves(_is_leader: bool) -> None:
-            asyncio.get_running_loop().call_soon(self._look_at, replica.id)  # after the current round
+            asyncio.get_running_loop().call_soon(self._check_partition, replica.id)  # after the current round
 
         if isinstance(replica.machine, PartitionMachine):
             self._replicas.barriers.when_serving(replica, serves)
 
-    def _look_at(self, partition: GroupId) -> None:
-        replica = self._replicas.led.get(partition)
+    def _check_partition(self, partition: GroupId) -> None:
+        replica = self._replicas.led_replicas.get(partition)
         clock = self._queues.clock
         if replica is None or not isinstance(replica.machine, PartitionMachine):
             return
@@ -192,7 +192,9 @@ class QueueMaintenance:
         if self._hold_stragglers(partition, machine.queues, extents):
             waits.append(0)
         driver.leader.fire_timers(Now(*driver.stamp()))
-        waits += [at - now for at, now in zip(machine.queues.due(), driver.stamp(), strict=True) if at is not None]
+        waits += [
+            at - now for at, now in zip(machine.queues.next_deadlines(), driver.stamp(), strict=True) if at is not None
+        ]
         return min(waits, default=None)
 
     def _is_excused(self, holder: NodeId) -> bool:
@@ -224,9 +226,9 @@ class QueueMaintenance:
         waits = list[int]()
         for record in records:
             key = partition, QueueId(record.id)
-            for room in rooms(driver.machine.queues, [record], drops=True):
+            for room in depth_calculators(driver.machine.queues, [record], drops=True):
                 depth = room.depth(extents, end, 0, wall_ms)
-                if depth.beyond(room.limit):
+                if depth.exceeded_limit(room.limit):
                     waits.append(0)
                     if self._dropping.get(key) != driver.term:
                         self._dropping[key] = driver.term
@@ -244,13 +246,13 @@ class QueueMaintenance:
         end = driver.next_offset
         queue = QueueId(record.id)
         try:
-            while depths := rooms(driver.machine.queues, [record], drops=True):
+            while depths := depth_calculators(driver.machine.queues, [record], drops=True):
                 room = depths[0]
                 op = _drop_op(room, extents, end, driver.stamp().wall_ms)
                 below: int
                 if op is not None:
                     below = op.below
-                elif room.chooses:
+                elif room.drops_selectively:
                     below = end
                 else:
                     below = 0
@@ -261,7 +263,7 @@ class QueueMaintenance:
                 (answer,) = [None] if op is None else await driver.execute([op], STEP_TIMEOUT_MS)
                 if not isinstance(answer, Overflowed) or not answer.records:
                     return
-                self._maintenance.overflows.passed_over(partition, room.limit.overflow, room.name, answer.records)
+                self._maintenance.overflows.note_dropped(partition, room.limit.overflow, room.name, answer.records)
         except RaftmqError:
             return  # retry in the next run
         finally:
@@ -286,9 +288,9 @@ class QueueMaintenance:
         of the log can be deleted. Return False if a record cannot be read or there is no capacity for it. That record
         then stays in the log, with all later records. Ready and waiting records are copied only `with_idle`.
         """
-        machine = self._replicas.led[partition].machine
+        machine = self._replicas.led_replicas[partition].machine
         assert isinstance(machine, PartitionMachine)
-        pinned = partial(machine.queues.pinned, below, HOLD_STEP, with_idle=with_idle)
+        pinned = partial(machine.queues.pinned_offsets, below, HOLD_STEP, with_idle=with_idle)
         size, offset = self._full.pop(partition, (machine.queues.held.bytes + 1, None))
         if machine.queues.held.bytes >= size and offset in pinned():
             self._full[partition] = size, offset
@@ -297,7 +299,7 @@ class QueueMaintenance:
             return False  # the next call tries it again
         if partition not in self._holding:
             work = self._queues.flow.task(self._hold(partition, below, with_idle))
-            task = self._holding[partition] = supervised(work, f"queue-hold-{partition}")
+            task = self._holding[partition] = start_supervised(work, f"queue-hold-{partition}")
             task.add_done_callback(lambda _: self._holding.pop(partition, None))
         return True
 
@@ -309,7 +311,7 @@ class QueueMaintenance:
             while not driver.is_closed:
                 async with self._hold_steps:
                     step = max(1, min(HOLD_STEP, ENTRY_BYTES // driver.mean_record_bytes))
-                    if not (pinned := queues.pinned(below, step, with_idle=with_idle)):
+                    if not (pinned := queues.pinned_offsets(below, step, with_idle=with_idle)):
                         return
                     async with asyncio.timeout(STEP_TIMEOUT_MS / 1000):
                         ops = await self._hold_ops(partition, driver, pinned)
@@ -327,7 +329,7 @@ class QueueMaintenance:
         below = min(below, driver.next_offset)
         for record in () if topic is None else topic.groups:
             group = GroupCalls(driver, record)
-            if record.id in driver.machine.queues.keepers() and group.state and group.state.frontier < below:
+            if record.id in driver.machine.queues.retaining_groups() and group.state and group.state.frontier < below:
                 await group.enqueue_through(Offset(below - 1), STEP_TIMEOUT_MS)
 
     async def _hold_ops(self, partition: GroupId, driver: QueueDriver, pinned: Sequence[Offset]) -> list[Hold]:
@@ -338,7 +340,7 @@ class QueueMaintenance:
         ops: list[Hold] = []
         size = driver.machine.queues.held.bytes
         for offset in pinned:
-            batch = await driver.records.attempt(offset)
+            batch = await driver.records.try_batch_at(offset)
             if isinstance(batch, RaftmqError):
                 self._unreadable[partition] = offset
                 fields = {"offset": offset, "reason": batch.reason, "detail": batch.message}
@@ -358,5 +360,5 @@ def _drop_op(room: QueueGroupDepth, extents: Extents, end: Offset, wall_ms: int)
     below = room.drop_below(extents, end, wall_ms)
     if below is not None:
         return Drop(room.queue, below)
-    least = room.least(extents, end, wall_ms) if room.chooses else []
+    least = room.offsets_to_drop(extents, end, wall_ms) if room.drops_selectively else []
     return Drop(room.queue, offsets=least) if least else None

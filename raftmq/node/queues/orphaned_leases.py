@@ -42,10 +42,10 @@ class OrphanedLeases:
                 offsets = list(lease.open_offsets())
                 op = Settle(group.queue, granted, lease.secret, SettleKind.RELEASE, offsets, undelivered=True)
                 self._in_flight += 1
-                group.outputs.submit(op, self._released)
+                group.outputs.submit(op, self._on_release_done)
         if not self._in_flight:
             self._below = 0
         return bool(self._in_flight)
 
-    def _released(self, _answer: QueueAnswer | RaftmqError) -> None:
+    def _on_release_done(self, _answer: QueueAnswer | RaftmqError) -> None:
         self._in_flight -= 1

@@ -13,7 +13,7 @@ from math import inf
 from typing import NamedTuple
 
 from raftmq.common.ids import Offset
-from raftmq.core.partition.queues.commands import DONE, QueueAnswer, QueueOp, bytes_at_most
+from raftmq.core.partition.queues.commands import DONE, QueueAnswer, QueueOp, max_encoded_size
 from raftmq.errors import NotLeader, RaftmqError
 from raftmq.node.partition.leader.transactions import Enlistment
 from raftmq.node.queues.record_cache import Ages, DecodedBatch
@@ -32,7 +32,7 @@ Ended = Callable[[RaftmqError | None], None]
 """Called once: with None on success, or with an error."""
 
 
-class Submitted(NamedTuple):
+class SubmittedOp(NamedTuple):
     op: QueueOp | None
     """None asks only for an entry, whose timestamps fire the timers that are due."""
     done: Done
@@ -68,7 +68,7 @@ class Outputs:
         self.due: float = inf
         """The tick by which the pending ops are to be proposed. It is infinite exactly if there are none."""
         self.is_closed = False
-        self._pending: list[Submitted] = []
+        self._pending: list[SubmittedOp] = []
         self._idle_callbacks: list[Ended] = []
         self._in_flight = 0
 
@@ -87,13 +87,13 @@ class Outputs:
     ) -> None:
         """Add `op` to the next entry. Until the tick `by`, it waits for another reason to write one."""
         if self.is_closed:
-            done(leadership_over())
+            done(leadership_lost_error())
             return
-        self._pending.append(Submitted(op, done, enlistment))
+        self._pending.append(SubmittedOp(op, done, enlistment))
         self.due = min(self.due, by)
         self.wake()
 
-    def hurry(self) -> None:
+    def stop_lingering(self) -> None:
         """Stop the pending ops from waiting."""
         if self._pending:
             self.due = 0
@@ -108,7 +108,7 @@ class Outputs:
         moment is the state that an entry appended by the callback will find.
         """
         if self.is_closed:
-            callback(leadership_over())
+            callback(leadership_lost_error())
             return
         self._idle_callbacks.append(callback)
         self.wake()
@@ -125,12 +125,12 @@ class Outputs:
             for callback in callbacks:
                 callback(None)
 
-    def take_entries(self, now: int) -> list[list[Submitted]]:
-        """Return the entries to propose now. Each is in flight until it is passed to ``applied``."""
+    def take_entries(self, now: int) -> list[list[SubmittedOp]]:
+        """Return the entries to propose now. Each is in flight until it is passed to ``on_applied``."""
         assert bool(self._pending) == (self.due < inf)
-        entries: list[list[Submitted]] = []
+        entries: list[list[SubmittedOp]] = []
         while self.due <= now and self.has_room:
-            count = self._fitting()
+            count = self._count_fitting_ops()
             entries.append(self._pending[:count])
             del self._pending[:count]
             self._in_flight += 1
@@ -138,10 +138,10 @@ class Outputs:
                 self.due = inf
         return entries
 
-    def _fitting(self) -> int:
+    def _count_fitting_ops(self) -> int:
         count = size = messages = 0
         for op, _, _ in self._pending[:OPS_MAX]:
-            size += 0 if op is None else bytes_at_most(op)
+            size += 0 if op is None else max_encoded_size(op)
             messages += len(getattr(op, "offsets", ()))
             if count and (size > ENTRY_BYTES or messages > ENTRY_MESSAGES):
                 break
@@ -151,7 +151,7 @@ class Outputs:
         assert count > 0
         return count
 
-    def applied(self, entry: Sequence[Submitted], result: object) -> None:
+    def on_applied(self, entry: Sequence[SubmittedOp], result: object) -> None:
         """Report the state machine's result for `entry`, or the error with which it was rejected or lost."""
         assert 0 < self._in_flight <= IN_FLIGHT_MAX
         self._in_flight -= 1
@@ -171,17 +171,17 @@ class Outputs:
         self.due = inf
         pending = self._pending
         self._pending = []
-        _fail(pending, leadership_over())
+        _fail(pending, leadership_lost_error())
         callbacks = self._idle_callbacks
         self._idle_callbacks = []
         for callback in callbacks:
-            callback(leadership_over())
+            callback(leadership_lost_error())
 
 
-def leadership_over() -> NotLeader:
+def leadership_lost_error() -> NotLeader:
     return NotLeader("this node does not lead the partition any more")
 
 
-def _fail(entry: Sequence[Submitted], error: RaftmqError) -> None:
+def _fail(entry: Sequence[SubmittedOp], error: RaftmqError) -> None:
     for submitted in entry:
         submitted.done(error.copy())  # each caller may amend its own

@@ -34,7 +34,7 @@ give the whole call an unknown outcome."""
 
 
 @dataclass(slots=True)
-class Peeked:
+class PeekedRecord:
     """A record with its delivery state in a queue group."""
 
     offset: int
@@ -130,7 +130,7 @@ class RedriveCount:
 # -- peek --------------------------------------------------------------------------------------------------------------
 
 
-async def peek(group: GroupCalls, request: PeekRequest) -> tuple[list[Peeked], Offset | None]:
+async def peek(group: GroupCalls, request: PeekRequest) -> tuple[list[PeekedRecord], Offset | None]:
     """List a queue group's records in one delivery state without leasing them. Also return the offset to continue from,
     or None if there are no more.
 
@@ -144,7 +144,7 @@ async def peek(group: GroupCalls, request: PeekRequest) -> tuple[list[Peeked], O
     if state is None:
         return [], None
     if request.unrouted:
-        offsets = state.parked.unrouted(request.offset, most + 1, request.without)
+        offsets = state.parked.unrouted_offsets(request.offset, most + 1, request.without)
     else:
         offsets = offsets_in(state, request.state, request.offset, most + 1)
     may_have_unknown = request.state in (RecordState.READY, RecordState.DELAYED)
@@ -158,7 +158,7 @@ async def peek(group: GroupCalls, request: PeekRequest) -> tuple[list[Peeked], O
     return messages, Offset(max(request.offset, state.frontier)) if may_have_unknown and state.frontier < end else None
 
 
-def routed(group: GroupCalls, most: int) -> list[Peeked]:
+def routed_dead_letters(group: GroupCalls, most: int) -> list[PeekedRecord]:
     """Return up to `most` dead letters that have already been copied to the dead-letter topic, without their
     content.
     """
@@ -168,20 +168,20 @@ def routed(group: GroupCalls, most: int) -> list[Peeked]:
     return describe(state, RecordState.PARKED, list(islice(state.parked.routed, most)), group.driver.stamp())
 
 
-async def _with_records(group: GroupCalls, peeked: list[Peeked]) -> list[Peeked]:
+async def _with_records(group: GroupCalls, peeked: list[PeekedRecord]) -> list[PeekedRecord]:
     """Add the readable record contents to `peeked`, keeping the first record and as many more as fit in PEEK_BYTES."""
     with Reservation(group.driver.partitions.budget, Purpose.RESPONSES) as memory:
         await memory.acquire(min(PEEK_BYTES, len(peeked) * group.driver.records.mean_bytes))
         return await _read_records(group, peeked)
 
 
-async def _read_records(group: GroupCalls, peeked: list[Peeked]) -> list[Peeked]:
+async def _read_records(group: GroupCalls, peeked: list[PeekedRecord]) -> list[PeekedRecord]:
     size = 0
     records = group.driver.records
     batch: DecodedBatch | RaftmqError | None = None
     for position, message in enumerate(peeked):
         if not isinstance(batch, DecodedBatch) or message.offset >= batch.next_offset or batch.is_compacted:
-            batch = await records.attempt(Offset(message.offset))
+            batch = await records.try_batch_at(Offset(message.offset))
         if isinstance(batch, RaftmqError) or batch.lacks(message.offset):
             message.is_gone = isinstance(batch, DecodedBatch | OffsetOutOfRange)
         elif batch.is_readable:
@@ -204,7 +204,7 @@ def offsets_in(group: QueueGroup, state: RecordState, first: int, most: int) -> 
     return list(islice(offsets, most))
 
 
-def describe(group: QueueGroup, state: RecordState, offsets: Sequence[int], now: tuple[int, int]) -> list[Peeked]:
+def describe(group: QueueGroup, state: RecordState, offsets: Sequence[int], now: tuple[int, int]) -> list[PeekedRecord]:
     """Return the delivery state of the records at `offsets`, which are in `state`."""
     leased: dict[int, Lease] = {}
     if state is RecordState.LEASED:
@@ -212,9 +212,11 @@ def describe(group: QueueGroup, state: RecordState, offsets: Sequence[int], now:
     return [_describe(group, state, offset, now, leased.get(offset)) for offset in offsets]
 
 
-def _describe(group: QueueGroup, state: RecordState, offset: int, now: tuple[int, int], lease: Lease | None) -> Peeked:
+def _describe(
+    group: QueueGroup, state: RecordState, offset: int, now: tuple[int, int], lease: Lease | None
+) -> PeekedRecord:
     records = group.records
-    peeked = Peeked(offset, records.deliveries[offset], records.failures[offset], records.redrives[offset])
+    peeked = PeekedRecord(offset, records.deliveries[offset], records.failures[offset], records.redrives[offset])
     if lease is not None:
         peeked.attempts += 1
         peeked.worker = lease.worker
@@ -271,7 +273,7 @@ async def _choose(group: GroupCalls, wanted: ParkedFilter, most: int) -> tuple[l
     """
     chosen: list[int] = []
     matched = looping = 0
-    async for state, offsets in _parked(group, wanted):
+    async for state, offsets in _dead_letter_chunks(group, wanted):
         matched += len(offsets)
         limit = state.settings.redrives_max
         for offset in offsets:
@@ -282,7 +284,7 @@ async def _choose(group: GroupCalls, wanted: ParkedFilter, most: int) -> tuple[l
     return chosen, matched, looping
 
 
-async def _parked(group: GroupCalls, wanted: ParkedFilter) -> AsyncIterator[tuple[QueueGroup, list[int]]]:
+async def _dead_letter_chunks(group: GroupCalls, wanted: ParkedFilter) -> AsyncIterator[tuple[QueueGroup, list[int]]]:
     """Yield the matching dead letters in chunks, each with the queue group's current state."""
     first = 0
     while (state := group.state) is not None:
@@ -309,7 +311,7 @@ async def drop_parked(
     ends = loop.time() + timeout_ms / 1000
     matched = 0
     removed = 0
-    async for state, chosen in _parked(group, wanted):
+    async for state, chosen in _dead_letter_chunks(group, wanted):
         matched += len(chosen)
         if chosen := chosen[: most - removed]:
             parked = describe(state, RecordState.PARKED, chosen, group.driver.stamp())

@@ -27,21 +27,23 @@ REMEMBERED_MS = 120_000
 """How long after its last attempt a call can be retried. This is longer than any call takes."""
 
 
-class Leased(NamedTuple):
+class ReceiveLease(NamedTuple):
     """The lease of a receive call."""
 
     granted: Granted
     secret: bytes
 
-    def still_open(self, state: QueueGroup | None, log_tick: int) -> Leased:
+    def still_open(self, state: QueueGroup | None, log_tick: int) -> ReceiveLease:
         """Return this without the records that were settled since, or leased to another worker."""
-        lease = None if state is None else state.leases.named(self.granted.lease, self.secret, log_tick)
+        lease = None if state is None else state.leases.find_live(self.granted.lease, self.secret, log_tick)
         held = set(lease.open_offsets() if lease else ())
-        return Leased(replace(self.granted, offsets=[at for at in self.granted.offsets if at in held]), self.secret)
+        return ReceiveLease(
+            replace(self.granted, offsets=[at for at in self.granted.offsets if at in held]), self.secret
+        )
 
 
-NOTHING = Leased(Granted(LeaseId(0), 0, (), {}), b"")
-Respond = Callable[[Leased | RaftmqError], None]
+NOTHING = ReceiveLease(Granted(LeaseId(0), 0, (), {}), b"")
+Respond = Callable[[ReceiveLease | RaftmqError], None]
 """Called once with the outcome of one attempt of a receive call."""
 
 
@@ -61,17 +63,17 @@ class PendingReceive:
     """When its lease was proposed."""
     is_due: bool = False
     """Whether its wait has ended. It then gets the messages of a grant in flight, or none."""
-    outcome: Leased | RaftmqError | None = None
+    outcome: ReceiveLease | RaftmqError | None = None
     """None until the call has ended. It is NOTHING for a call that was abandoned."""
 
-    def end(self, outcome: Leased | RaftmqError) -> None:
+    def end(self, outcome: ReceiveLease | RaftmqError) -> None:
         assert self.outcome is None, "a call ends once"
         self.outcome = outcome
         self.respond(outcome)
 
     def is_over(self, now: Tick) -> bool:
         """Return whether the call has failed or its lease has expired."""
-        if isinstance(self.outcome, Leased):
+        if isinstance(self.outcome, ReceiveLease):
             return bool(self.outcome.granted.offsets) and now >= self.proposed + self.request.lease_ms
         return self.outcome is not None
 

@@ -30,7 +30,7 @@ class Preloader:
         """The record that was just loaded. It is granted even if the cache has dropped it, so that groups that compete
         for the cache make progress."""
 
-    def allowed(self, state: QueueGroup, granting: int, count: int, arriving: int) -> int:
+    def grantable_count(self, state: QueueGroup, granting: int, count: int, arriving: int) -> int:
         """Return how many of `count` records a grant may take now, and start loading the first that it may not.
 
         Grants in flight take up to `granting` records before it, and an enqueue in flight adds `arriving` ones.
@@ -48,7 +48,7 @@ class Preloader:
             return count
         held = partition.machine.queues.held
         cached = range(0)
-        for position, offset in enumerate(islice(state.dispatch.upcoming(), granting, granting + count)):
+        for position, offset in enumerate(islice(state.dispatch.peek_upcoming(), granting, granting + count)):
             if offset in cached or not start <= offset < end or offset == self._loaded or offset in held:
                 continue
             cached = range(offset, partition.cached_until(Offset(offset)))
@@ -73,10 +73,10 @@ class Preloader:
             self._group.fail_pending(batches)
 
     def _fire_timers(self) -> None:
-        def done(answer: QueueAnswer | RaftmqError) -> None:
+        def on_done(answer: QueueAnswer | RaftmqError) -> None:
             self._is_firing_timers = False
             self._group.fail_if_refused(answer)
 
         if not self._is_firing_timers:
             self._is_firing_timers = True
-            self._group.outputs.submit(None, done)
+            self._group.outputs.submit(None, on_done)

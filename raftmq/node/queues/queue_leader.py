@@ -12,15 +12,15 @@ from raftmq.core.partition.queues.commands import QueueAnswer, Remove
 from raftmq.core.partition.queues.delivery_state import Now
 from raftmq.errors import RaftmqError, UnknownQueueGroup
 from raftmq.node.queues.group_leader import GroupLeader
-from raftmq.node.queues.outputs import Outputs, ReadAges, ReadRecords, Submitted, leadership_over
+from raftmq.node.queues.outputs import Outputs, ReadAges, ReadRecords, SubmittedOp, leadership_lost_error
 from raftmq.node.queues.pending_receives import ReceiveRetries
 from raftmq.node.queues.views import PartitionView
 
 
 class Ready(NamedTuple):
-    """The output of one pass. Each entry is reported to ``Outputs.applied``, and each read to its ``done``."""
+    """The output of one pass. Each entry is reported to ``Outputs.on_applied``, and each read to its ``done``."""
 
-    entries: list[list[Submitted]]
+    entries: list[list[SubmittedOp]]
     reads: list[ReadRecords | ReadAges]
     due_in_ms: int | None
     """When the next pass is due if no event comes first."""
@@ -62,23 +62,23 @@ class QueueLeader:
         """
         machine = self._partition.machine
 
-        def done(answer: QueueAnswer | RaftmqError) -> None:
+        def on_done(answer: QueueAnswer | RaftmqError) -> None:
             self._is_firing_timers = False
             if not isinstance(answer, RaftmqError):
                 self.fire_timers(Now(machine.log_tick, machine.wall_ms))
 
-        if not self._is_firing_timers and machine.queues.due().is_over(now):
+        if not self._is_firing_timers and machine.queues.next_deadlines().is_over(now):
             self._is_firing_timers = True
-            self.outputs.submit(None, done)
+            self.outputs.submit(None, on_done)
 
-    def appended(self) -> bool:
+    def on_appended(self) -> bool:
         """Handle entries that are about to be written and replicated. Return whether a pass now may add an entry that
         shares their round: leases for the new records, or acknowledgements that were waiting for one.
         """
         outputs = self.outputs
         if not outputs.has_room:
             return False
-        outputs.hurry()
+        outputs.stop_lingering()
         return outputs.due < inf or any(group.has_calls for group in self.groups.values())
 
     def advance(self) -> Ready:
@@ -104,7 +104,7 @@ class QueueLeader:
         The groups close first, because an open group may respond to a failed op by starting other work.
         """
         for group in self.groups.values():
-            group.close(leadership_over())
+            group.close(leadership_lost_error())
         self.outputs.close()
         for group in self.groups.values():
-            group.lookahead.end(leadership_over())  # its read, if any, will never complete
+            group.lookahead.end(leadership_lost_error())  # its read, if any, will never complete

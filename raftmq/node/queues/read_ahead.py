@@ -58,7 +58,7 @@ class Lookahead:
         self.arriving = 0
         """Number of records in the enqueue in flight that are available to later grants in the log."""
         self._group = group
-        self._next = 0
+        self._enqueue_end = 0
         """The end offset of the enqueue in flight, or 0."""
         self._waiting: list[Ended] = []
         self._former_delays: list[tuple[int, int]] = []
@@ -67,13 +67,13 @@ class Lookahead:
     @property
     def is_reading(self) -> bool:
         """Whether the records that are about to be added to the queue group are still being read from the log."""
-        return self.is_busy and not self._next
+        return self.is_busy and not self._enqueue_end
 
-    def covered(self, state: QueueGroup) -> int:
+    def tracked_below(self, state: QueueGroup) -> int:
         """Return the offset below which the queue group will be tracking all records for delivery by the time a queue
         operation submitted now is applied.
         """
-        return max(state.frontier, self._next)
+        return max(state.frontier, self._enqueue_end)
 
     def keep_delay(self) -> None:
         """Remember the queue group's current delivery delay, so that it still applies to the records already in the
@@ -89,7 +89,7 @@ class Lookahead:
         former = (delay_ms for end, delay_ms in self._former_delays if offset < end)
         return next(former, self._group.record.settings.delay_ms)
 
-    def for_calls(self, state: QueueGroup, wanted: int, urgent: int) -> None:
+    def read_ahead_for_calls(self, state: QueueGroup, wanted: int, urgent: int) -> None:
         """Start reading more records from the log into the queue group if too few are ready for the `wanted` messages
         plus a reserve, or if records below offset `urgent` have not been read yet.
         """
@@ -131,7 +131,7 @@ class Lookahead:
         assert self.is_busy, "there are unseen records"
         self._waiting.append(ended)
 
-    def op_of(self, first: Offset, batches: list[DecodedBatch]) -> Enqueue:
+    def enqueue_op(self, first: Offset, batches: list[DecodedBatch]) -> Enqueue:
         """Return the op that enqueues the records of `batches` from the offset `first` on."""
         group = self._group
         priority_max = PRIORITY_MAX if group.partition.settings_context().rules >= DUE_RULES else BASIC_PRIORITY_MAX
@@ -142,11 +142,11 @@ class Lookahead:
         assert self.is_reading
         group = self._group
         if not isinstance(batches, RaftmqError):
-            op = self.op_of(first, batches)
+            op = self.enqueue_op(first, batches)
             assert first == op.first < op.next
             scheduled = sum(1 for options in op.options if options.deliver_at_ms)
             self.arriving = op.next - first - scheduled
-            self._next = op.next
+            self._enqueue_end = op.next
             group.outputs.submit(op, self._was_applied)
         elif group.state is not None and group.state.frontier != first:
             self.end(None)  # the log was trimmed meanwhile: other records come next now
@@ -162,7 +162,7 @@ class Lookahead:
         """Become idle, and notify those who wait for the enqueue."""
         self.is_busy = False
         self.arriving = 0
-        self._next = 0
+        self._enqueue_end = 0
         waiting = self._waiting
         self._waiting = []
         for ended in waiting:

@@ -154,7 +154,7 @@ class RecordCache:
         """How much one partition may read at a time, so that all partitions can keep a few such reads."""
         return self.size_max // (4 * max(1, self.partitions))
 
-    def use(self, records: Records, batch: DecodedBatch) -> None:
+    def touch(self, records: Records, batch: DecodedBatch) -> None:
         """Mark a batch as recently used, and evict others if necessary."""
         key = (records, batch.base_offset)
         size, _ = self._used.pop(key, (0, 0.0))
@@ -210,7 +210,7 @@ class Records:
         """The number of records of the mean size in ``RecordCache.share_bytes``."""
         return max(1, self._cache.share_bytes // (self.mean_bytes + RECORD_BYTES))
 
-    async def at(self, offset: Offset) -> DecodedBatch | None:
+    async def batch_at(self, offset: Offset) -> DecodedBatch | None:
         """Return the batch that contains `offset`, or None if it is not visible yet. Raises OffsetOutOfRange if it is
         below the log start offset, or another RaftmqError.
         """
@@ -218,13 +218,13 @@ class Records:
             self._was_compacted_before = before
             for base in self._bases[: bisect_left(self._bases, before)]:  # they may have values that are erased now
                 self._evict(base)
-        batch = self.known(offset, or_compacted=True)
+        batch = self.cached_batch(offset, or_compacted=True)
         if batch is not None and not batch.is_compacted:
             return batch
         if (held := await self._held(offset)) is None:
             # During the read, the record may be held and then removed from the log.
             try:
-                batch = batch or await self._stored(offset)
+                batch = batch or await self._read_batch(offset)
             except OffsetOutOfRange:
                 if (held := await self._held(offset)) is None:
                     raise
@@ -233,7 +233,7 @@ class Records:
                     return batch
         return unpack_held(offset, held)
 
-    async def _stored(self, offset: Offset) -> DecodedBatch | None:
+    async def _read_batch(self, offset: Offset) -> DecodedBatch | None:
         wanted: DecodedBatch | None = None
         ahead = 0
         most_bytes = max(1, min(READ_BYTES, self._cache.share_bytes))
@@ -241,7 +241,7 @@ class Records:
             header = types_pb2.BatchHeader.FromString(row.header)
             if wanted is not None and ahead + _least_memory(header) > min(DECODE_BYTES, self._cache.share_bytes):
                 break  # decoded, the batches ahead would take too long, or drop others from the cache
-            batch = self._keep(row, header)
+            batch = self._cache_batch(row, header)
             ahead += batch.memory
             if batch.base_offset <= offset < batch.next_offset:
                 wanted = batch
@@ -254,14 +254,14 @@ class Records:
         at = bisect_right(self._bases, offset) - 1
         return at >= 0 and (offset - self._batches[self._bases[at]].next_offset) * self.mean_bytes <= NEAR_BYTES
 
-    async def attempt(self, offset: Offset) -> DecodedBatch | RaftmqError:
+    async def try_batch_at(self, offset: Offset) -> DecodedBatch | RaftmqError:
         """Return the batch that contains `offset`. An error that affects only this record is returned instead of
         raised.
 
         NotLeader and NotReady are still raised, because then no other record can be read either.
         """
         try:
-            batch = await self.at(offset)
+            batch = await self.batch_at(offset)
         except (NotLeader, NotReady):
             raise
         except RaftmqError as error:
@@ -283,7 +283,7 @@ class Records:
         while offset < end and size <= self._cache.share_bytes:
             if must_pause():
                 await pause()
-            batch = await self.at(offset)
+            batch = await self.batch_at(offset)
             if batch is None:
                 break
             batches.append(batch)
@@ -302,11 +302,11 @@ class Records:
             header = types_pb2.BatchHeader.FromString(row.header)
             if size + _least_memory(header) > DECODE_BYTES:
                 break
-            batches.append(self._keep(row, header))
+            batches.append(self._cache_batch(row, header))
             size += batches[-1].memory
         return batches
 
-    def known(self, offset: Offset, *, or_compacted: bool = False) -> DecodedBatch | None:
+    def cached_batch(self, offset: Offset, *, or_compacted: bool = False) -> DecodedBatch | None:
         """Return the batch that contains `offset`, if it is in memory."""
         at = bisect_right(self._bases, offset) - 1
         if at < 0:
@@ -314,7 +314,7 @@ class Records:
         batch = self._batches[self._bases[at]]
         if offset >= batch.next_offset or (batch.is_compacted and not or_compacted):
             return None
-        self._cache.use(self, batch)
+        self._cache.touch(self, batch)
         return batch
 
     def drop(self, base: Offset) -> None:
@@ -339,21 +339,21 @@ class Records:
         self._bytes = 0
         self._count = 0
 
-    def _keep(self, row: BatchRow, header: types_pb2.BatchHeader) -> DecodedBatch:
+    def _cache_batch(self, row: BatchRow, header: types_pb2.BatchHeader) -> DecodedBatch:
         """Decode a batch, if it is not in memory yet."""
         cached_batch = self._batches.get(row.base_offset)
         if cached_batch is not None:
             if not cached_batch.is_compacted and row.index:
                 return cached_batch
             self._evict(row.base_offset)  # compaction cuts the log into other batches
-        decoded = _decoded(row, header) if row.index else replace(_decoded(row, header), is_compacted=True)
+        decoded = _decode_row(row, header) if row.index else replace(_decode_row(row, header), is_compacted=True)
         self._batches[row.base_offset] = decoded
         self._cache.partitions += not self._bases
         insort(self._bases, row.base_offset)
         self._bytes += decoded.size
         self._count += 0 if decoded.is_hidden else decoded.count
         self.mean_bytes = max(1, self._bytes // max(1, self._count))
-        self._cache.use(self, decoded)
+        self._cache.touch(self, decoded)
         return decoded
 
 
@@ -379,13 +379,13 @@ def compacted_away(first: Offset, end: Offset, wall_ms: int) -> BatchRow:
 
 def is_scheduled_at(row: BatchRow, offset: Offset) -> bool:
     """Return whether the record at `offset` has a delivery time. This decodes the batch without caching it."""
-    batch = _decoded(row, types_pb2.BatchHeader.FromString(row.header))
+    batch = _decode_row(row, types_pb2.BatchHeader.FromString(row.header))
     return (
         batch.base_offset <= offset < batch.next_offset and batch.records[offset - batch.base_offset].deliver_at_ms > 0
     )
 
 
-def _decoded(row: BatchRow, header: types_pb2.BatchHeader) -> DecodedBatch:
+def _decode_row(row: BatchRow, header: types_pb2.BatchHeader) -> DecodedBatch:
     if header.flags & FLAG_CONTROL and row.span and header.message_id == LOST_ID:
         return DecodedBatch(row.base_offset, [types_pb2.Record()] * row.span, row.wall_ms, 0, is_readable=False)
     if header.flags & FLAG_CONTROL and row.span:
@@ -498,11 +498,11 @@ def delivery_options(
     beyond the limits would halt every replica.
     """
     priority = min(record.priority, priority_max)
-    expires_at_ms = gap.postponed(record.expires_at_ms)
-    return DeliveryOptions(offset, priority, _time(record.deliver_at_ms or due_ms), _time(expires_at_ms))
+    expires_at_ms = gap.postpone_expiry(record.expires_at_ms)
+    return DeliveryOptions(offset, priority, _clamp_time(record.deliver_at_ms or due_ms), _clamp_time(expires_at_ms))
 
 
-def _time(wall_ms: int) -> WallMs:
+def _clamp_time(wall_ms: int) -> WallMs:
     return WallMs(max(0, min(wall_ms, TIMESTAMP_MAX_MS)))
 
 

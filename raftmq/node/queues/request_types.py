@@ -79,7 +79,7 @@ def first_deliveries(
 
 
 @frozen
-class Received:
+class ReceiveResult:
     """The result of a receive call. It has no deliveries if none arrived in time."""
 
     secret: bytes

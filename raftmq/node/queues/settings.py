@@ -70,9 +70,9 @@ def acks_are_awaited(settings: GroupSettings) -> bool:
     return settings.ordered_by_key or settings.single_active_worker or bool(settings.depth)
 
 
-def age_of(group: QueueGroupRecord, context: SettingsContext) -> tuple[int, int, int]:
+def settings_version(group: QueueGroupRecord, context: SettingsContext) -> tuple[int, int, int]:
     """Return a version tuple for a queue group's settings, to check cheaply whether a partition's stored copy is
-    outdated. It equals the ``age`` of the result of ``settings_of``.
+    outdated. It equals the ``version_key`` of the result of ``settings_of``.
     """
     drain_parts = context.partitions if context.is_exact and group.settings.drain_per_s else 1
     return group.version, drain_parts, context.rules
@@ -80,7 +80,7 @@ def age_of(group: QueueGroupRecord, context: SettingsContext) -> tuple[int, int,
 
 def settings_of(group: QueueGroupRecord, context: SettingsContext) -> QueueSettings:
     stored = group.settings
-    version, drain_parts, newest = age_of(group, context)
+    version, drain_parts, newest = settings_version(group, context)
     same: dict[str, Any] = {name: getattr(stored, name) for name in _SAME}
     return QueueSettings(
         **same,

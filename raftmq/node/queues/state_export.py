@@ -13,7 +13,7 @@ from raftmq.core.partition.queues import record_state
 from raftmq.core.partition.queues.commands import COPIED_DEAD_LETTERS_MAX, CopiedDeadLetter
 from raftmq.core.partition.queues.delivery_state import QueueCounter, QueueGroup
 from raftmq.core.partition.queues.leases import to_bytes
-from raftmq.core.partition.queues.offset_set import SHIFT, WIDTH, members, page_mask
+from raftmq.core.partition.queues.offset_set import SHIFT, WIDTH, offsets_in_page, page_mask
 from raftmq.core.partition.state_machine import PartitionMachine
 from raftmq.v1 import mirrored_queues_pb2
 
@@ -94,7 +94,9 @@ def read_range(state: QueueGroup, first: int) -> mirrored_queues_pb2.QueueRange:
         finished_from=_finished_from(state, first),
         unread_offset=state.frontier,
     )
-    for offset in members(page, state.parked.offsets.page(page) & page_mask(page, first, queue_range.next_offset)):
+    for offset in offsets_in_page(
+        page, state.parked.offsets.page(page) & page_mask(page, first, queue_range.next_offset)
+    ):
         if len(queue_range.dead_letters) == COPIED_DEAD_LETTERS_MAX or size >= TEXT_MAX:
             queue_range.next_offset = offset
             break
@@ -106,7 +108,7 @@ def read_range(state: QueueGroup, first: int) -> mirrored_queues_pb2.QueueRange:
     redrives = state.records.redrives
     queue_range.unfinished = to_bytes(unfinished_in(state, page) & mask)
     if redrives.pages:
-        redriven = (offset for offset in members(page, state.open.page(page) & mask) if redrives[offset])
+        redriven = (offset for offset in offsets_in_page(page, state.open.page(page) & mask) if redrives[offset])
         queue_range.redriven = to_bytes(sum(1 << offset % WIDTH for offset in redriven))
     return queue_range
 

@@ -19,7 +19,7 @@ from raftmq.core.partition.queues.commands import (
     Seek,
 )
 from raftmq.core.partition.queues.delivery_state import QueueGroup
-from raftmq.core.partition.queues.offset_set import SHIFT, WIDTH, members, page_mask
+from raftmq.core.partition.queues.offset_set import SHIFT, WIDTH, offsets_in_page, page_mask
 from raftmq.errors import NotReady, OffsetOutOfRange, UnknownQueueGroup
 from raftmq.node.queues.group_calls import STEP_TIMEOUT_MS, GroupCalls
 from raftmq.node.queues.state_export import dead_letter_at, unfinished_in
@@ -48,11 +48,11 @@ class SourceRange:
         return self.first >> SHIFT
 
     @property
-    def finished(self) -> int:
+    def finished_mask(self) -> int:
         return page_mask(self.page, self.first, self.next) & ~self.unfinished
 
     @property
-    def parked(self) -> int:
+    def parked_mask(self) -> int:
         return sum(1 << offset % WIDTH for offset in self.dead_letters)
 
 
@@ -104,10 +104,10 @@ class Importer:
         queue = self._group.queue
         page = source.page
         end = self._group.driver.next_offset
-        run_end = next(members(page, source.unfinished), source.next)
+        run_end = next(offsets_in_page(page, source.unfinished), source.next)
         await self._finish_run(source.finished_from, min(run_end, end))
-        parked = source.parked
-        if settled := (source.finished | parked) & page_mask(page, 0, end):
+        parked = source.parked_mask
+        if settled := (source.finished_mask | parked) & page_mask(page, 0, end):
             await self._enqueue_below((page << SHIFT) + settled.bit_length())
         reopened, gaps = await self._read(page, source.unfinished & ~unfinished_in(self.state, page))
         state = self.state
@@ -117,7 +117,7 @@ class Importer:
             for offset, letter in source.dead_letters.items()
             if present >> offset % WIDTH & 1 and dead_letter_at(state, offset) != letter
         ]
-        finished = source.finished & state.open.page(page)
+        finished = source.finished_mask & state.open.page(page)
         unparked = source.unfinished & ~parked & state.parked.offsets.page(page)
         if finished or unparked or reopened or letters:
             await self._execute(Align(queue, page, finished, unparked, source.redriven, reopened, letters))
@@ -151,27 +151,27 @@ class Importer:
         reopened: list[Reopened] = []
         gaps = 0
         after = (page + 1) << SHIFT
-        closed &= page_mask(page, max(self.state.start, self._group.driver.machine.whole_from), after)
+        closed &= page_mask(page, max(self.state.start, self._group.driver.machine.uncompacted_from), after)
         while closed:
-            first = Offset(next(members(page, closed)))
+            first = Offset(next(offsets_in_page(page, closed)))
             end = min((page << SHIFT) + closed.bit_length(), self._group.driver.next_offset)
             try:
                 batches = await self._group.driver.records.batches(first, Offset(end))
             except OffsetOutOfRange:
                 raise NotReady("the log was trimmed while the queue group was being copied: try again") from None
-            op = self._group.leader.lookahead.op_of(first, batches)
+            op = self._group.leader.lookahead.enqueue_op(first, batches)
             hidden = set(op.hidden)
             options = {option.offset: option for option in op.options}
-            for offset in members(page, closed & page_mask(page, first, op.next)):
+            for offset in offsets_in_page(page, closed & page_mask(page, first, op.next)):
                 if op.is_gap or offset in hidden:
                     gaps |= 1 << offset % WIDTH
                 else:
-                    reopened.append(_reopened(op, options.get(Offset(offset)) or DeliveryOptions(Offset(offset))))
+                    reopened.append(_to_reopened(op, options.get(Offset(offset)) or DeliveryOptions(Offset(offset))))
             closed &= page_mask(page, op.next, after)
         return reopened, gaps
 
 
-def _reopened(op: Enqueue, options: DeliveryOptions) -> Reopened:
+def _to_reopened(op: Enqueue, options: DeliveryOptions) -> Reopened:
     key, lane, size = (values[options.offset - op.first] if values else 0 for values in (op.keys, op.lanes, op.sizes))
     return Reopened(options.offset, key, lane, size, options.priority, options.deliver_at_ms, options.expires_at_ms)
 
@@ -184,9 +184,9 @@ def _remainder(state: QueueGroup, source: SourceRange, gaps: int) -> Remainder:
     unfinished = unfinished_in(state, page)
     irrelevant = gaps & page_mask(page, source.unread, source.next)
     unread = max(0, source.first - max(source.finished_from, state.frontier))
-    surplus = state.parked.offsets.page(page) & page_mask(page, source.first, source.next) & ~source.parked
+    surplus = state.parked.offsets.page(page) & page_mask(page, source.first, source.next) & ~source.parked_mask
     return Remainder(
-        unread + (source.finished & unfinished).bit_count(),
+        unread + (source.finished_mask & unfinished).bit_count(),
         (source.unfinished & ~unfinished & ~irrelevant).bit_count(),
         surplus.bit_count() + sum(dead_letter_at(state, at) != letter for at, letter in source.dead_letters.items()),
     )

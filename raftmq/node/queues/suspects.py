@@ -16,19 +16,19 @@ from raftmq.core.metadata.cross_protocol_queues import PROTOCOL_GROUPS
 from raftmq.core.partition.queues.commands import Granted, QueueAnswer, Settle, SettleKind
 from raftmq.core.partition.queues.delivery_state import QueueGroup
 from raftmq.errors import RaftmqError
-from raftmq.node.queues.pending_receives import Leased
+from raftmq.node.queues.pending_receives import ReceiveLease
 from raftmq.node.queues.views import GroupView
 
 
 class Suspects:
     def __init__(self, group: GroupView) -> None:
         self._group = group
-        self.holders: dict[str, Leased] = {}
+        self.holders: dict[str, ReceiveLease] = {}
         """The leases of suspects by worker. `forget_settled` removes those that have ended."""
         self.releasing = 0
         """The number of releases in flight of what was granted beside a suspect."""
 
-    def includes(self, offset: int) -> bool:
+    def is_suspect(self, offset: int) -> bool:
         state = self._group.state
         record = self._group.record
         # One worker of these protocols stands for many consumers, and their delivery rules are not raftmq's to change.
@@ -41,8 +41,8 @@ class Suspects:
         """Return whether the next grant will probably begin with a suspect, so that it should take no more."""
         if not state.records.failures.pages:
             return False
-        offset = next(state.dispatch.upcoming(), None)
-        return offset is not None and self.includes(offset)
+        offset = next(state.dispatch.peek_upcoming(), None)
+        return offset is not None and self.is_suspect(offset)
 
     def deliverable(self, worker: str, granted: Granted) -> int:
         """Return how many of the first messages of a new lease may be delivered to `worker`."""
@@ -50,11 +50,11 @@ class Suspects:
             return 0
         if granted.again:
             for position, offset in enumerate(granted.offsets):
-                if offset in granted.again and self.includes(offset):
+                if offset in granted.again and self.is_suspect(offset):
                     return position or 1
         return len(granted.offsets)
 
-    def trim(self, leased: Leased, count: int) -> Granted:
+    def trim(self, leased: ReceiveLease, count: int) -> Granted:
         """Release all but the first `count` messages of a new lease, and return what is left of it."""
         group = self._group
         granted = leased.granted
@@ -68,8 +68,8 @@ class Suspects:
     def _was_released(self, _answer: QueueAnswer | RaftmqError) -> None:
         self.releasing -= 1
 
-    def note_delivery(self, worker: str, leased: Leased) -> None:
-        if worker and leased.granted.again and self.includes(leased.granted.offsets[0]):
+    def note_delivery(self, worker: str, leased: ReceiveLease) -> None:
+        if worker and leased.granted.again and self.is_suspect(leased.granted.offsets[0]):
             self.holders[worker] = leased
 
     def forget_settled(self) -> None:

@@ -70,10 +70,10 @@ class PartitionView(Protocol):
         no transaction can affect them. They may be uncommitted.
         """
 
-    def parked(self, queue: QueueId) -> None:
+    def on_dead_letters(self, queue: QueueId) -> None:
         """Report that a group has dead letters for its dead-letter topic or exchange."""
 
-    def overflowed(self, name: str, records: int) -> None:
+    def on_overflow(self, name: str, records: int) -> None:
         """Report that a group has dropped records to stay within its limit."""
 
 

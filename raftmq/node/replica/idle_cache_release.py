@@ -22,7 +22,7 @@ from collections.abc import Callable, Sequence
 
 import structlog
 
-from raftmq.node.background_tasks import supervised
+from raftmq.node.background_tasks import start_supervised
 from raftmq.node.io_interfaces import StorageError, StorageExhausted
 from raftmq.node.scheduling.memory_watch import Cache
 
@@ -86,7 +86,7 @@ class IdleMemory:
         self._task: asyncio.Task[None] | None = None
 
     def start(self) -> None:
-        self._task = supervised(self._run(), "idle-memory")
+        self._task = start_supervised(self._run(), "idle-memory")
 
     async def stop(self) -> None:
         """Stop the task and wait until it no longer uses the disk. This is idempotent."""

@@ -58,7 +58,7 @@ class InSyncSet:
         self._reported: list[ReplicaId] = []
         """The voters that had caught up at the last ``report``."""
 
-    def grew(self, now: Tick, last_index: LogIndex) -> None:
+    def note_appended(self, now: Tick, last_index: LogIndex) -> None:
         """Record that the log now ends at `last_index`."""
         if not self._uncommitted:
             self._commit_took = 0
@@ -70,7 +70,7 @@ class InSyncSet:
             else:
                 growth.append((now, last_index))
 
-    def committed(self, now: Tick, index: LogIndex) -> None:
+    def note_committed(self, now: Tick, index: LogIndex) -> None:
         """Record that the log is committed up to `index`."""
         while self._uncommitted and self._uncommitted[0][1] <= index:
             self._commit_took = now - self._uncommitted.popleft()[0]
@@ -145,7 +145,7 @@ class InSyncSet:
         and no request with acks ALL is acknowledged."""
         return now - self._began >= self._lag_max and self._followers.match_index(self._me) < self.floor(now)
 
-    def held_by_all(self, now: Tick) -> LogIndex:
+    def index_on_all_replicas(self, now: Tick) -> LogIndex:
         """Return the highest index that is durable on every replica that acks ALL must wait for."""
         followers = self._followers
         matches = followers.matches()
@@ -180,7 +180,7 @@ class GroupFollowers:
     def __init__(self, node: RaftNode, nodes: NodeHeartbeats, probation: Probation, group: GroupId) -> None:
         self.matches = node.voter_matches
         self.match_index = node.match_index
-        self.is_suspect = node.member_suspect
+        self.is_suspect = node.is_member_suspect
         self.is_dead = nodes.is_dead
         self.is_short = nodes.is_short
         self.has_lost = nodes.has_lost

@@ -5,7 +5,7 @@ One pass of the event loop makes one round, unless the node is busy (`BUSY_GATHE
 and syncs, further rounds queue up; the thread then takes them, writes one batch and syncs once: that is the group
 commit.
 
-    loop:     inputs ── wake ──> round() ── frames leave ──┐            persisted() <── call_soon_threadsafe ──┐
+    loop:     inputs ── wake ──> round() ── frames leave ──┐         on_persisted() <── call_soon_threadsafe ──┐
     storage:                                               └─> queue ──> write (one batch) ──> sync ───────────┘
 
 A failed write or sync is fatal: the driver stops permanently and calls ``failed``, which ends the process. An
@@ -234,7 +234,7 @@ class Driver:
         try:
             return await self._loop.run_in_executor(self._readers, read)
         except StorageError as error:
-            is_stored = self._replicas is None or self._replicas.stores(generation, index, offset)
+            is_stored = self._replicas is None or self._replicas.needs_generation(generation, index, offset)
             if is_stored and not isinstance(error, SegmentDamaged):  # its repair reports that
                 _log.error("reading for a client failed", generation=generation, what=what, error=str(error))
             raise DataLoss(f"{what} cannot be read on this node") from error
@@ -253,20 +253,20 @@ class Driver:
         self._round_due = True
         self._due_since_s = self._loop.time()
         if self._syncing:
-            self._gathering = self._loop.call_later(GATHER_S, self._gather)
+            self._gathering = self._loop.call_later(GATHER_S, self._run_or_defer_round)
         else:
-            self._loop.call_soon(self._gather)
+            self._loop.call_soon(self._run_or_defer_round)
 
     # -- on the loop -------------------------------------------------------------------------------------------------
 
-    def _gather(self) -> None:
+    def _run_or_defer_round(self) -> None:
         """Run the round that is due, unless the scheduler's next turn is likely to add to it."""
         if self._gathering is not None:
             self._gathering.cancel()
             self._gathering = None
         if self._scheduler.is_busy and self._expects_inputs():
             self._has_new_inputs = False
-            self._scheduler.after_turn(self._gather)
+            self._scheduler.after_turn(self._run_or_defer_round)
         else:
             self._run_round()
 
@@ -285,7 +285,7 @@ class Driver:
             made, reads = self._replicas.round()
             if made is not None and not (made.ops or made.must_sync or self._handed):
                 # The round writes nothing and all earlier rounds are done, so its held-back messages can be sent now.
-                self._replicas.persisted(made)
+                self._replicas.on_persisted(made)
                 made = None
             for order in reads:
                 self._readers.submit(self._read, order)
@@ -320,18 +320,18 @@ class Driver:
             if not self._round_due:
                 self.rearm()
 
-    def _persisted(self, rounds: list[Round]) -> None:
+    def _on_persisted(self, rounds: list[Round]) -> None:
         if self._stopped or self._replicas is None:
             return
         self._handed -= len(rounds)
         self._syncing -= sum(map(_must_sync, rounds))
         try:
             for done in rounds:
-                self._replicas.persisted(done)
+                self._replicas.on_persisted(done)
         except Exception as error:  # noqa: BLE001
             self.fail(error)
         if self._gathering is not None:
-            self._gather()
+            self._run_or_defer_round()
 
     def _read_back(self, result: ReadResult) -> None:
         if not self._stopped and self._replicas is not None:
@@ -344,7 +344,7 @@ class Driver:
         if not self._stopped and self._replicas is not None and self._replicas.read_failed(order, error):
             _log.error("reading the log failed", group=order.group, first=order.first, error=str(error))
 
-    def fatal(self) -> FatalErrors:
+    def stop_on_error(self) -> FatalErrors:
         """Return a context manager that stops the node on any exception. Use it for calls into the replica manager,
         which cannot continue safely after one."""
         return self._fatal_errors
@@ -368,7 +368,7 @@ class Driver:
         try:
             while (rounds := self._next_rounds()) is not None:
                 self._write_and_sync(rounds)
-                self._post(partial(self._persisted, rounds))
+                self._post(partial(self._on_persisted, rounds))
         except Exception as error:  # noqa: BLE001
             # After any error, the state of the disk is unknown.
             self._post(partial(self.fail, error))

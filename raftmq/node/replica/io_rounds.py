@@ -46,14 +46,14 @@ class LinkFlowControl:
     ) -> None:
         self._has_room = has_room
         self._is_backlogged = is_backlogged
-        self._taken: defaultdict[tuple[NodeId, Channel], int] = defaultdict(int)
+        self._round_bytes: defaultdict[tuple[NodeId, Channel], int] = defaultdict(int)
         """Bytes that this round is going to send."""
         self._waiting: dict[tuple[NodeId, Channel, bool], dict[GroupId, None]] = {}
         """The groups that are waiting for each link, in order of arrival. The urgent ones have a list of their own."""
         self._turns: dict[tuple[NodeId, Channel], bool] = {}
         """The links that serve a waiting list in this round, and whether it is the urgent one."""
 
-    def takes(
+    def has_capacity(
         self, group: GroupId, node: NodeId, channel: Channel, size: int = SMALL_APPEND_BYTES + 1, urgent: bool = False
     ) -> bool:
         """Return whether the link to `node` has capacity for `size` more bytes of log entries. If not, the Raft group
@@ -61,7 +61,7 @@ class LinkFlowControl:
         producers may wait for the follower, take turns with those that are catching up, so that neither kind starves.
         """
         if (
-            self._has_room(node, channel, self._taken[node, channel])
+            self._has_room(node, channel, self._round_bytes[node, channel])
             and (size <= SMALL_APPEND_BYTES or not self._is_backlogged(node))
             and (not self._turns or urgent or not self._turns.get((node, channel)))
         ):
@@ -71,7 +71,7 @@ class LinkFlowControl:
 
     def fill(self, node: NodeId, channel: Channel, size: int) -> None:
         """Count `size` bytes that are about to be sent to `node` against the capacity of its link."""
-        self._taken[node, channel] += size
+        self._round_bytes[node, channel] += size
 
     @property
     def can_resume(self) -> bool:
@@ -85,7 +85,7 @@ class LinkFlowControl:
         """Begin a pass over the replicas, and return the waiting Raft groups whose turn it is. The bytes of the
         previous pass are in the send queues by now.
         """
-        self._taken.clear()
+        self._round_bytes.clear()
         self._turns = {}
         if not self._waiting:
             return []
@@ -121,8 +121,8 @@ class ReadOrder:
 
 @frozen
 class PersistMark:
-    """The log position of one replica that a write batch makes durable. It is reported to ``RaftNode.persisted`` after
-    the sync.
+    """The log position of one replica that a write batch makes durable. It is reported to ``RaftNode.on_persisted``
+    after the sync.
     """
 
     group: GroupId

@@ -55,11 +55,11 @@ class Leadership:
             return
         if self._node.last_index > self._last_seen:
             self._last_seen = self._node.last_index
-            self.in_sync.grew(now, self._last_seen)
+            self.in_sync.note_appended(now, self._last_seen)
         applied = self.group.machine.applied_index
         if applied > self._applied_seen:
             self._applied_seen = applied
-            self.in_sync.committed(now, self._node.commit_index)
+            self.in_sync.note_committed(now, self._node.commit_index)
             self._note_applied(applied, now)
         self._acknowledge(applied, now)
 

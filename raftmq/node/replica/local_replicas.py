@@ -60,13 +60,13 @@ class LocalReplicas(ReplicaManager):
 
     # -- leader lookup ----------------------------------------------------------------------------------------------
 
-    async def until_coordinating(self, kind: type) -> None:
+    async def wait_until_coordinating(self, kind: type) -> None:
         """Wait until this node leads an internal Raft group whose state machine has type `kind`. A coordinator's
         background task has no work until then."""
         began = asyncio.Event()
         self.on_coordinating.append(began.set)
         try:
-            while not any(isinstance(replica.machine, kind) for replica in self.coordinated.values()):
+            while not any(isinstance(replica.machine, kind) for replica in self.led_internal_groups.values()):
                 began.clear()
                 await began.wait()
         finally:
@@ -101,7 +101,7 @@ class LocalReplicas(ReplicaManager):
         notice = self.leaders.get(group_id)
         return () if notice is None else notice.in_sync
 
-    def disk_of(self, node: NodeId) -> DiskLevel:
+    def disk_level_of(self, node: NodeId) -> DiskLevel:
         """Return the last known free-space level of a node's disk."""
         heartbeats = self.heartbeats
         return heartbeats.disk if node == self.me.node else heartbeats.peer(node).disk
@@ -120,7 +120,7 @@ class LocalReplicas(ReplicaManager):
             raise NotLeader("this node does not lead the partition")
         return group
 
-    async def until_serving(self, group_id: GroupId, deadline: Tick) -> Replica:
+    async def wait_until_serving(self, group_id: GroupId, deadline: Tick) -> Replica:
         """Return the local replica if it leads the Raft group, after waiting until a new leader can serve requests.
         Raises NoLeader after `deadline`.
         """
@@ -150,7 +150,7 @@ class LocalReplicas(ReplicaManager):
     async def barrier(self, group_id: GroupId, timeout_ms: int) -> None:
         """Wait until a quorum has confirmed that this node still leads, and it has applied every write acknowledged
         before the call. Reads after this are linearizable."""
-        group = await self.until_serving(group_id, Tick(self._clock.tick() + timeout_ms))
+        group = await self.wait_until_serving(group_id, Tick(self._clock.tick() + timeout_ms))
         confirmed: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
         self.barriers.barrier(group, self._clock.tick(), partial(complete_future, confirmed))
         self.touch(group_id)

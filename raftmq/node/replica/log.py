@@ -202,7 +202,7 @@ class LogEnd:
             payload_crc=draft.payload_crc,
         )
 
-    def trimmed(self, anchor: Anchor) -> None:
+    def note_trimmed(self, anchor: Anchor) -> None:
         """Record that old entries were deleted. `anchor` describes the position just before the log's new first
         entry."""
         self._anchor = anchor
@@ -358,17 +358,17 @@ class EntryCacheBudget:
 
     def __init__(self, limit: int) -> None:
         self._limit = limit
-        self._held: dict[GroupId, tuple[CacheOwner, int]] = {}
+        self._cache_sizes: dict[GroupId, tuple[CacheOwner, int]] = {}
         """The last measured cache size of each group, least recently active first."""
         self.total = 0
 
-    def used(self, replica: CacheOwner) -> None:
+    def note_use(self, replica: CacheOwner) -> None:
         """Mark `replica` as recently active, and evict entries if the total exceeds the limit."""
         self._note(replica)
         if self.total <= self._limit:
             return
-        for _ in range(min(self.STEPS, len(self._held))):
-            oldest, _ = next(iter(self._held.values()))
+        for _ in range(min(self.STEPS, len(self._cache_sizes))):
+            oldest, _ = next(iter(self._cache_sizes.values()))
             oldest.trim_tail(max(0, oldest.tail.bytes - (self.total - self._limit)))
             self._note(oldest)
             if self.total <= self._limit:
@@ -379,7 +379,7 @@ class EntryCacheBudget:
 
     def shrink(self, most: int) -> None:
         """Shrink all caches to `most` bytes in total, evicting only entries that are on disk."""
-        for group, _ in list(self._held.values()):
+        for group, _ in list(self._cache_sizes.values()):
             if self.total <= most:
                 return
             group.trim_tail(max(0, group.tail.bytes - (self.total - most)))
@@ -387,15 +387,15 @@ class EntryCacheBudget:
 
     def forget(self, group_id: GroupId) -> None:
         """Forget a removed Raft group."""
-        _, held = self._held.pop(group_id, (None, 0))
+        _, held = self._cache_sizes.pop(group_id, (None, 0))
         self.total -= held
 
     def _note(self, replica: CacheOwner) -> None:
         group_id = replica.id
         held = replica.tail.bytes
-        self.total += held - self._held.pop(group_id, (None, 0))[1]
+        self.total += held - self._cache_sizes.pop(group_id, (None, 0))[1]
         if held:
-            self._held[group_id] = replica, held
+            self._cache_sizes[group_id] = replica, held
 
 
 EXTENTS_MAX = 256
@@ -555,10 +555,10 @@ class Extents:
         """
         larger = 0
         while len(self._extents) > EXTENTS_MAX * 3 // 4:
-            self._extents = self._joined(larger)
+            self._extents = self._merge_small_extents(larger)
             larger += 1
 
-    def _joined(self, larger: int) -> list[Extent]:
+    def _merge_small_extents(self, larger: int) -> list[Extent]:
         """Return the size summaries of the log's ranges, with small adjacent ones merged. A higher `larger` merges
         more: each increment doubles the allowed size relative to the entries that follow.
         """
@@ -585,14 +585,14 @@ class Extents:
                 runs.append([extent])
                 size = extent.size
                 began = extent.first_wall_ms
-        return [_merged(run) if len(run) > 1 else run[0] for run in runs]
+        return [_merge_extents(run) if len(run) > 1 else run[0] for run in runs]
 
 
 _size_of = attrgetter("size")
 _record_bytes_of = attrgetter("record_bytes")
 
 
-def _merged(run: Sequence[Extent]) -> Extent:
+def _merge_extents(run: Sequence[Extent]) -> Extent:
     """Combine the size summaries of consecutive ranges of log entries into one."""
     first = run[0]
     last = run[-1]

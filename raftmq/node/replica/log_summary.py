@@ -76,7 +76,7 @@ def read_log(
     `scan_headers` replaces that of the store.
     """
     scan_headers = scan_headers or store.scan_headers
-    if (stored := _stored(store, row, applied)) is not None:
+    if (stored := _load_stored_summary(store, row, applied)) is not None:
         terms, extents = stored
         if offloaded_from is None:
             extents.drop_below(row.raft_start)
@@ -89,10 +89,10 @@ def read_log(
             return LogSummary(terms, extents, _add(entries, terms, extents, applied) or last, index)
     terms = []
     extents = Extents()
-    return LogSummary(terms, extents, _add(_whole_log(scan_headers, row), terms, extents, applied))
+    return LogSummary(terms, extents, _add(_scan_whole_log(scan_headers, row), terms, extents, applied))
 
 
-def _whole_log(scan_headers: ScanHeaders, row: ReplicaRow) -> Iterator[LogEntry]:
+def _scan_whole_log(scan_headers: ScanHeaders, row: ReplicaRow) -> Iterator[LogEntry]:
     """Return all entries. The store checks the running checksum of each, except for the first."""
     entries = scan_headers(row.generation, row.raft_start)
     if (first := next(entries, None)) is None:
@@ -115,7 +115,7 @@ def _add(entries: Iterable[LogEntry], terms: TermRuns, extents: Extents, applied
     return last
 
 
-def _stored(store: StoreReader, row: ReplicaRow, applied: LogIndex) -> tuple[TermRuns, Extents] | None:
+def _load_stored_summary(store: StoreReader, row: ReplicaRow, applied: LogIndex) -> tuple[TermRuns, Extents] | None:
     """Return the stored summary without the terms that were trimmed since, or None if there is no usable one."""
     (value,) = store.state_values(row.generation, LogRowKind.SUMMARY, [b""])
     if value is None:
@@ -123,7 +123,7 @@ def _stored(store: StoreReader, row: ReplicaRow, applied: LogIndex) -> tuple[Ter
     try:
         message = parse_strictly(log_summary_pb2.LogSummary, value)
         terms = [(Term(term), LogIndex(first)) for term, first in zip(message.terms, message.term_starts, strict=True)]
-        extents = Extents(_extents(message), HiddenOffsets.restored(message))
+        extents = Extents(_extents(message), HiddenOffsets.from_summary(message))
     except ValueError:
         return None
     trimmed = [term for term, first in terms if first <= row.raft_start]

@@ -164,7 +164,7 @@ class ReplicaManager:
         )
         self._watched: set[GroupId] = set()
         self._written_to: set[GroupId] = set()
-        """Groups that have had a round since ``unwritten`` last found all their entries on disk."""
+        """Groups that have had a round since ``unwritten_replicas`` last found all their entries on disk."""
         self._early = EarlyMessages()
         self.elections = ElectionLimiter(self._hosted, self.heartbeats, lambda: self.adaptive_timeout.with_leader(None))
         self.flusher = StateFlusher(self._hosted, clock.tick(), settings)
@@ -197,12 +197,12 @@ class ReplicaManager:
         return max([self.tombstones.newest_term, *(group.newest_term for group in self._hosted.values())])
 
     @property
-    def led(self) -> Mapping[GroupId, Replica]:
+    def led_replicas(self) -> Mapping[GroupId, Replica]:
         """The replicas that this node leads, in no particular order. Background tasks use it to skip followers."""
         return self._leading.led
 
     @property
-    def coordinated(self) -> Mapping[GroupId, Replica]:
+    def led_internal_groups(self) -> Mapping[GroupId, Replica]:
         """The internal Raft groups that this node leads. User partitions, of which there may be thousands, are
         excluded."""
         return self._leading.coordinated
@@ -213,11 +213,11 @@ class ReplicaManager:
         return self._leading.on_coordinating
 
     @property
-    def leader_news(self) -> int:
+    def leader_change_count(self) -> int:
         """A counter that changes whenever a new leader or in-sync set of any Raft group becomes known."""
         return self._leading.news
 
-    def unwritten(self) -> list[Replica]:
+    def unwritten_replicas(self) -> list[Replica]:
         """Return the replicas that this node leads and that have entries which are not yet on its disk."""
         led = (group for group_id in sorted(self._written_to) if (group := self._leading.led.get(group_id)))
         behind = [group for group in led if group.node.persisted_index != group.node.last_index]
@@ -254,7 +254,7 @@ class ReplicaManager:
         """
         group = self._remove(group_id)
         if lives_on:
-            self.tombstones.left(group_id, group.newest_term)
+            self.tombstones.note_removed(group_id, group.newest_term)
         self.write([DropReplica(group_id, generation) for generation in group.generations], must_sync=True)
 
     def forget(self, deleted: Collection[GroupId]) -> None:
@@ -279,8 +279,8 @@ class ReplicaManager:
         self.tails.forget(group_id)
         self._application.remove_replica(group_id)
         self._deadlines.forget(group_id)
-        self.heartbeats.term_changed(group_id)
-        self.installer.dropped(group_id)
+        self.heartbeats.on_term_changed(group_id)
+        self.installer.on_replica_dropped(group_id)
         return group
 
     def new_generation(self) -> Generation:
@@ -288,7 +288,7 @@ class ReplicaManager:
         return Generation(self._next_generation - 1)
 
     def _open(self, row: ReplicaRow, is_new: bool = False, is_starting: bool = False) -> Replica:
-        settings = self._settings.raft_of(row.group)
+        settings = self._settings.raft_config(row.group)
         rng = Random(self._rng.getrandbits(64))
         now = self._clock.tick()
         opening = ReplicaOpener(self, self._store, settings, rng, now, is_starting)
@@ -296,8 +296,8 @@ class ReplicaManager:
         self._hosted[group.id] = group
         self._application.add_replica(group)
         if group.status.is_halted:
-            self._leading.changed(group)
-        self.heartbeats.term_changed(group.id)
+            self._leading.on_role_changed(group)
+        self.heartbeats.on_term_changed(group.id)
         self._touch(group.id)
         return group
 
@@ -352,7 +352,7 @@ class ReplicaManager:
         links = self._links
         made = outbox.round
         self._outbox = RoundOutput(made.number + 1, links)
-        if waited := self.elections.hold_next(now) + links.begin():
+        if waited := self.elections.start_delayed_elections(now) + links.begin():
             self._dirty.extend(waited)
         scheduled = filter(None, map(self._hosted.get, self._dirty.take()))
         advanced = [(group, group.advance(now, outbox)) for group in scheduled]
@@ -361,12 +361,12 @@ class ReplicaManager:
             if self._hosted.get(group.id) is not group:
                 continue  # a callback of another replica has removed it
             if may_have_applied:
-                self.progressed(group)
+                self.on_progress(group)
             elif group.leadership is not None:  # an append alone concerns only producers and read barriers
-                self._leader_progressed(group)
-                self.barriers.progressed(group)
+                self._on_leader_progress(group)
+                self.barriers.on_progress(group)
             self._written_to.add(group.id)
-            self.tails.used(group)
+            self.tails.note_use(group)
             self._deadlines.reschedule(group)
         if self._leading.untold:
             notices = self._leading.take_notices()
@@ -378,7 +378,7 @@ class ReplicaManager:
         self.write_backlog.size += made.entry_bytes
         return made, outbox.reads
 
-    def persisted(self, done: Round) -> None:
+    def on_persisted(self, done: Round) -> None:
         """Report that the batch of disk writes `done` and all earlier ones are on disk, and synced if they had to be.
         This sends the Raft replies that waited for them.
         """
@@ -391,15 +391,15 @@ class ReplicaManager:
             generations[mark.group] = mark.generation
             replica = self._hosted.get(mark.group)
             if replica is not None and replica.generation == mark.generation:
-                replica.persisted(mark.term, mark.index)
+                replica.on_persisted(mark.term, mark.index)
                 replicas.append(replica)
         if done.after:
             self._respond(done.after, generations)
         for replica in replicas:
-            self._progress(replica)
+            self._after_event(replica)
         for group_id, generation in done.installed:
             if (replica := self._hosted.get(group_id)) is not None and replica.row.generation == generation:
-                replica.switched()
+                replica.on_snapshot_installed()
                 self._touch(group_id)
         for written in done.written:
             written()
@@ -432,14 +432,16 @@ class ReplicaManager:
         self._touch(order.group)
         return group.read_failed(order, error)
 
-    def damage_found(self, replica: Replica, damage: StorageError | str) -> None:
+    def on_damage_found(self, replica: Replica, damage: StorageError | str) -> None:
         """Have the replica repaired. Unless `damage` names a segment file, the read must have failed twice."""
         if isinstance(damage, SegmentDamaged):
             self.damage.in_file(replica.id, damage)
         else:
-            self.damage.unlocated(replica, str(damage))
+            self.damage.note_unlocated_damage(replica, str(damage))
 
-    def stores(self, generation: Generation, index: LogIndex | None = None, offset: Offset | None = None) -> bool:
+    def needs_generation(
+        self, generation: Generation, index: LogIndex | None = None, offset: Offset | None = None
+    ) -> bool:
         """Whether the disk should still have `generation` and, if given, its log from `index` or `offset` on. This
         looks at every replica, so it is only for judging a failed read."""
         return any(
@@ -460,24 +462,26 @@ class ReplicaManager:
     def tick(self) -> None:
         """Run the timers, heartbeats, flushes and periodic commands that are due."""
         now = self._clock.tick()
-        is_beat = self.adaptive_timeout.beats(now)  # first, so that a late node does not think its peers silent
+        is_beat = self.adaptive_timeout.heartbeats_due(
+            now
+        )  # first, so that a late node does not think its peers silent
         self._deadlines.tick(now)
         if is_beat:
-            self._beat(now)
+            self._send_heartbeats(now)
         if ops := self.flusher.flush(now):
             self.write(ops)
         self.installer.sweep()
         self._dirty.extend(self._application.propose_due(now, self._clock.wall_ms()))
 
-    def _beat(self, now: Tick) -> None:
+    def _send_heartbeats(self, now: Tick) -> None:
         wall_ms = self._clock.wall_ms()
         self.heartbeats.is_backlogged = self.write_backlog.is_long
         for node in self.heartbeats.nodes:
             beat = None
             ack = self.heartbeats.deferred_ack(node)
             if self.adaptive_timeout.may_beat(node, now):
-                beat = self.heartbeats.beat(node, wall_ms)
-                self.adaptive_timeout.asked(node, beat.sequence, now)
+                beat = self.heartbeats.build_heartbeat(node, wall_ms)
+                self.adaptive_timeout.note_heartbeat_sent(node, beat.sequence, now)
             if beat is not None or ack is not None:
                 self._transport.send(node, Channel.RAFT, Frame(heartbeat=beat, heartbeat_ack=ack))
         self._review_peers(now)
@@ -488,7 +492,7 @@ class ReplicaManager:
             if group.leadership is None or group.leadership.is_settled():
                 self._watched.discard(group_id)
             self._refresh(group, now)
-        self._dirty.extend(self.elections.ask_again(now))
+        self._dirty.extend(self.elections.retry_first_elections(now))
         if self._links.can_resume:  # nothing else may trigger a round
             self._wake()
 
@@ -496,11 +500,11 @@ class ReplicaManager:
         """Act on the peers whose acknowledgements of heartbeats are overdue."""
         silent = []
         for node in self.adaptive_timeout.overdue_nodes():
-            slack = self.adaptive_timeout.slack(node)
+            slack = self.adaptive_timeout.timeout_factor(node)
             if self.has_lost(node, int(slack * self._settings.raft.election_timeout / 2)):
-                self.events.peer_stalled(node)
-            if self.silence(node) > slack * self._settings.raft.election_timeout:
-                self.events.peer_silent(node)
+                self.events.on_peer_stalled(node)
+            if self.silence_ms(node) > slack * self._settings.raft.election_timeout:
+                self.events.on_peer_silent(node)
             if self.has_lost(node, int(slack * self._settings.replica_lag_max)):
                 silent.append(node)
             elif not self.has_lost(node, self._settings.replica_lag_max):  # a longer wait is an outage, not a delay
@@ -518,23 +522,23 @@ class ReplicaManager:
         self.heartbeats.set_peers(peers)
         self.probation.forget_removed()
         for group in self._hosted.values():
-            self._leading.vouch(group)  # a new node does not know yet what this node leads
+            self._leading.add_to_heartbeats(group)  # a new node does not know yet what this node leads
 
     def on_frame(self, peer: PeerInfo, frame: Frame) -> None:
         now = self._clock.tick()
-        if (status := self.heartbeats.heard(peer, now)) is not SenderStatus.CURRENT:
+        if (status := self.heartbeats.note_frame(peer, now)) is not SenderStatus.CURRENT:
             if status is SenderStatus.OUTDATED:
                 # A notice is sent only once, and stays true of its term. Its sender may be a member that this node
                 # does not know yet, or one that a firewall has made look dead.
                 for notice in frame.notices:
-                    self._leading.learn(notice)
+                    self._leading.store_announcement(notice)
                 return
             self.probation.note_process(peer.node, now)
             self._forget(peer.node, now, is_new_process=True)
         if frame.heartbeat is not None:
             self._on_heartbeat(peer, frame.heartbeat, now)
         if frame.heartbeat_ack is not None:
-            self.adaptive_timeout.answered(peer.node, frame.heartbeat_ack.sequence, now)
+            self.adaptive_timeout.note_heartbeat_acked(peer.node, frame.heartbeat_ack.sequence, now)
             for group_id, term in self.heartbeats.on_ack(peer, frame.heartbeat_ack, now):
                 self._step(group_id, HeartbeatReply(ReplicaId(peer.node, peer.store), self.me, term), now)
         for addressed in frame.messages:
@@ -545,7 +549,7 @@ class ReplicaManager:
             else:
                 self._early.keep(addressed.group, addressed.message)
         for notice in frame.notices:
-            self._leading.learn(notice)
+            self._leading.store_announcement(notice)
 
     def _on_heartbeat(self, peer: PeerInfo, heartbeat: NodeHeartbeat, now: Tick) -> None:
         sender = self.heartbeats.peer(peer.node)
@@ -571,9 +575,9 @@ class ReplicaManager:
             if group.leadership is None:
                 self._touch(group_id)  # even a rejected vote may have brought its deadline forward
             else:
-                self._progress(group)
+                self._after_event(group)
 
-    def _progress(self, replica: Replica) -> None:
+    def _after_event(self, replica: Replica) -> None:
         """Follow up on an event at a replica, such as a message or a completed write. The replica is scheduled for
         processing only if it has something to write or send.
 
@@ -583,25 +587,25 @@ class ReplicaManager:
         """
         if replica.leadership is not None:
             if replica.apply_committed(self._outbox):
-                self._applied(replica)
+                self._after_apply(replica)
             elif not replica.node.has_ready():
-                self._leading.progressed(replica)
+                self._leading.on_progress(replica)
             if self._leading.untold:
                 self._wake()
         elif replica.apply_committed(self._outbox):
-            self.progressed(replica)
+            self.on_progress(replica)
         if replica.needs_round or self.elections.has_waiting:
             self._touch(replica.id)
 
-    def _applied(self, replica: Replica) -> None:
+    def _after_apply(self, replica: Replica) -> None:
         """Follow up after a leader has applied entries: report the progress, and then either schedule the next append
         or update the entry cache and the timers.
         """
-        self.progressed(replica)
+        self.on_progress(replica)
         if replica.leadership is not None and replica.leadership.has_accumulated():
             self._touch(replica.id)  # the next shared entry has waited for this commit
             return
-        self.tails.used(replica)
+        self.tails.note_use(replica)
         self._deadlines.reschedule(replica)
         self._rearm()
 
@@ -609,11 +613,11 @@ class ReplicaManager:
         """Handle a new stream to `node`. Earlier frames may have been lost, so the peer may be unaware of which Raft
         groups this node leads.
         """
-        self.heartbeats.reached(node)
+        self.heartbeats.note_connected(node)
         if channel is Channel.RAFT:
-            self.adaptive_timeout.connected(node)
+            self.adaptive_timeout.note_connected(node)
         self._forget(node, self._clock.tick(), is_new_process=False)
-        if channel is Channel.RAFT and (notices := self._leading.mine()) is not None:
+        if channel is Channel.RAFT and (notices := self._leading.own_announcements()) is not None:
             self._transport.send(node, Channel.RAFT, notices)
 
     def _forget(self, node: NodeId, now: Tick, is_new_process: bool) -> None:
@@ -630,13 +634,13 @@ class ReplicaManager:
     def on_peer_lost(self, node: NodeId, boot: BootCount) -> None:
         """Handle proof that a peer process is dead, so that its followers need not wait for an election timeout."""
         now = self._clock.tick()
-        if not self.heartbeats.lost(node, boot, now):
+        if not self.heartbeats.note_process_dead(node, boot, now):
             return
         self._early.clear()
         for group_id, group in sorted(self._hosted.items()):
             leader = group.node.leader
             if leader is not None and leader.node == node:
-                group.node.leader_lost(now, group_id)
+                group.node.on_leader_lost(now, group_id)
                 self._touch(group_id)
             elif group.leadership is not None:
                 self._refresh(group, now)
@@ -644,43 +648,43 @@ class ReplicaManager:
 
     # -- leadership ------------------------------------------------------------------------------------------------
 
-    def leadership_changed(self, replica: Replica) -> None:
+    def on_leadership_changed(self, replica: Replica) -> None:
         """Handle a replica's change of role, term or leader, or its halt. This runs before any resulting message is
         sent."""
-        self.elections.entered(replica)
+        self.elections.on_role_changed(replica)
         if self._hosted.get(replica.id) is replica:
             self._deadlines.forget(replica.id)  # the round that follows schedules the timer of the new role
-            if self._leading.changed(replica):
+            if self._leading.on_role_changed(replica):
                 self._watched.add(replica.id)
-            self.events.group_progressed(replica)
+            self.events.on_group_progressed(replica)
 
-    def history_conflict(self, replica: Replica, conflict: str) -> None:
-        self.events.history_conflict(replica, conflict)
+    def on_history_conflict(self, replica: Replica, conflict: str) -> None:
+        self.events.on_history_conflict(replica, conflict)
 
     def log_compacted(self, replica: Replica) -> None:
-        self.events.group_progressed(replica)
+        self.events.on_group_progressed(replica)
 
     def snapshot_needed(self, replica: Replica) -> None:
-        self.installer.order(replica)
+        self.installer.request_fetch(replica)
 
     def read_answered(self, replica: Replica, number: int, index: LogIndex | None) -> None:
-        self.barriers.granted(replica, number, index)
+        self.barriers.on_read_index(replica, number, index)
 
-    def progressed(self, replica: Replica) -> None:
+    def on_progress(self, replica: Replica) -> None:
         """Handle entries of `replica` that were persisted, committed, applied or acknowledged."""
         if self._hosted.get(replica.id) is not replica:
             return
         if replica.leadership is not None:
-            self._leader_progressed(replica)
+            self._on_leader_progress(replica)
         if replica.machine.applied_index != replica.flushed:
             self.flusher.unflushed.add(replica.id)
         self._application.note_progress(replica)
-        self.barriers.progressed(replica)
-        self.events.group_progressed(replica)
+        self.barriers.on_progress(replica)
+        self.events.on_group_progressed(replica)
 
-    def _leader_progressed(self, replica: Replica) -> None:
+    def _on_leader_progress(self, replica: Replica) -> None:
         """Acknowledge the producers that can be, and watch the in-sync set for as long as a follower is behind."""
-        self._leading.progressed(replica)
+        self._leading.on_progress(replica)
         if replica.id not in self._watched and replica.leadership is not None and not replica.leadership.is_settled():
             self._watched.add(replica.id)
 
@@ -727,6 +731,6 @@ class ReplicaManager:
         """Return whether `node` stopped answering at least `for_ms` ago. One that never answered may be starting."""
         return self.heartbeats.has_lost(node, Tick(self._clock.tick() - for_ms))
 
-    def silence(self, node: NodeId) -> int:
+    def silence_ms(self, node: NodeId) -> int:
         """Return the milliseconds since `node` was last heard, without this node's pauses, or 0 for this node."""
-        return 0 if node == self.me.node else self.heartbeats.silence(node, self._clock.tick())
+        return 0 if node == self.me.node else self.heartbeats.silence_ms(node, self._clock.tick())

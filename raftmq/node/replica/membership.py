@@ -19,26 +19,26 @@ SILENT_AFTER_MS = 2_000
 """When a group has no leader, the error names the nodes that have been silent for this long."""
 
 
-def missing(voters: Iterable[NodeId], is_down: Callable[[NodeId], bool]) -> list[NodeId]:
+def nodes_missing_for_quorum(voters: Iterable[NodeId], is_down: Callable[[NodeId], bool]) -> list[NodeId]:
     """Return the voters' nodes that are down if the rest are too few for a majority, and otherwise an empty list."""
     nodes = sorted(set(voters))
     down = [node for node in nodes if is_down(node)]
     return down if 2 * (len(nodes) - len(down)) <= len(nodes) and down else []
 
 
-def no_leader(what: str, voters: Iterable[NodeId], silence_ms: Callable[[NodeId], int]) -> NoLeader:
+def no_leader_error(what: str, voters: Iterable[NodeId], silence_ms: Callable[[NodeId], int]) -> NoLeader:
     """Return the error for a Raft group without a leader. `what` names its partition or the controller."""
     nodes = sorted(set(voters))
-    down = missing(nodes, lambda node: silence_ms(node) >= SILENT_AFTER_MS)
+    down = nodes_missing_for_quorum(nodes, lambda node: silence_ms(node) >= SILENT_AFTER_MS)
     if not down:
         return NoLeader(f"{what} has no leader. Unless an election is in progress, 'raftmq cluster status' shows why")
     return NoLeader(
-        f"{what} has lost its quorum: it has replicas on nodes {listed(nodes)}, and those on {listed(down)} do not "
-        "answer. It becomes available again when a majority of these nodes is running"
+        f"{what} has lost its quorum: it has replicas on nodes {format_nodes(nodes)}, and those on "
+        f"{format_nodes(down)} do not answer. It becomes available again when a majority of these nodes is running"
     )
 
 
-def listed(nodes: Sequence[NodeId]) -> str:
+def format_nodes(nodes: Sequence[NodeId]) -> str:
     return ", ".join(map(str, nodes))
 
 
@@ -75,7 +75,7 @@ def configuration(replicas: ReplicaManager, group_id: GroupId, now: Tick) -> Con
             member
             for member in sorted(match)
             if match[member] >= floor
-            and not group.node.member_suspect(member)
+            and not group.node.is_member_suspect(member)
             and not replicas.heartbeats.is_dead(member)
         ),
         match,

@@ -69,13 +69,13 @@ class ReplicaOpener:
         self.owner.write(ops)
         with suppress(StorageError):
             replica = self._load(row)
-            return self._taken_back(replica) or replica
+            return self._recover_set_aside(replica) or replica
         try:
             return self._load(row)
         except StorageError as error:
             replica = self.create(replace(row, raft_start=LogIndex(1), anchor=Anchor(), commit_index=LogIndex(0)))
             replica.row = row
-            self.owner.damage_found(replica, error)
+            self.owner.on_damage_found(replica, error)
             replica.halt(str(error), is_damaged=True)
             return replica
 
@@ -87,7 +87,7 @@ class ReplicaOpener:
         replica.has_stand_ins = any(file.stand_ins for file in self.owner.damage.files_of(replica))
         return replica
 
-    def _taken_back(self, replica: Replica) -> Replica | None:
+    def _recover_set_aside(self, replica: Replica) -> Replica | None:
         """Return the replica with the data that a rebuild has set aside, if that is readable again and the rebuild has
         received nothing yet. Earlier releases also set aside the data of replicas whose files were only absent, even on
         all nodes at once.
@@ -154,10 +154,10 @@ class ReplicaOpener:
 
 def _offloaded_from(row: ReplicaRow, machine: StateMachine) -> Offset | None:
     """Return the log start of a partition that has uploaded segments. Raises StorageError if its manifest has a gap."""
-    manifest = machine.offloaded
+    manifest = machine.offloaded_manifest
     if manifest is None:
         return None
-    if not manifest.covers(machine.log_start_offset, row.anchor.offset):
+    if not manifest.covers_until(machine.log_start_offset, row.anchor.offset):
         raise StorageError(f"Raft group {row.group}: the manifest lacks records before offset {row.anchor.offset}")
     return machine.log_start_offset
 
@@ -216,7 +216,7 @@ class ReplicaTombstones:
     def groups(self) -> list[GroupId]:
         return sorted(self._terms)
 
-    def left(self, group: GroupId, term: Term) -> None:
+    def note_removed(self, group: GroupId, term: Term) -> None:
         """Remember the last term of a replica that is being removed from this disk."""
         self._terms[group] = max(term, self._terms.get(group, Term(0)))
         self._put()
@@ -271,7 +271,7 @@ class RecoveryParticipant:
         self._owner = owner
         self._store = store
 
-    def held(self, replica: Replica) -> SurvivingReplica:
+    def describe_survivor(self, replica: Replica) -> SurvivingReplica:
         """Return the state of `replica` that the controller needs to plan a recovery."""
         node = replica.node
         row = replica.row
@@ -298,9 +298,10 @@ class RecoveryParticipant:
             damaged_end_offset=max(filter(None, damaged_ends), default=Offset(0)),
         )
 
-    def stand_back(self, terms: Mapping[GroupId, Term], now: Tick, durable: Callable[[], None]) -> None:
-        """Run step 1 of recovery from a lost quorum (``RaftNode.stand_back``): the local replicas of these Raft groups
-        become followers in the given terms, and stop voting. `durable` is called once all of them have persisted this.
+    def prepare_recovery(self, terms: Mapping[GroupId, Term], now: Tick, durable: Callable[[], None]) -> None:
+        """Run step 1 of recovery from a lost quorum (``RaftNode.prepare_recovery``): the local replicas of these Raft
+        groups become followers in the given terms, and stop voting. `durable` is called once all of them have persisted
+        this.
         """
         for group_id, term in sorted(terms.items()):
             if (replica := self._owner.group(group_id)) is not None and replica.status is ReplicaStatus.DAMAGED:
@@ -310,23 +311,23 @@ class RecoveryParticipant:
                 replica.row = replace(replica.row, hard_state=HardState(term), suspect=True)
                 self._owner.write([PutReplica(replica.row)])
             else:
-                self._do(group_id, lambda group, term=term: group.node.stand_back(term, now))  # type: ignore[misc]
+                self._run_step(group_id, lambda group, term=term: group.node.prepare_recovery(term, now))  # type: ignore[misc]
         self._owner.write([], durable, must_sync=True)
 
-    def lead_alone(
+    def become_sole_voter(
         self, groups: Mapping[GroupId, tuple[Term, frozenset[ReplicaId]]], now: Tick, durable: Callable[[], None]
     ) -> None:
         """Run step 2 of quorum recovery: make the local replica the leader and only voter of each of these Raft groups,
         with the given term and learners.
         """
         for group_id, (term, learners) in sorted(groups.items()):
-            self._do(
+            self._run_step(
                 group_id,
-                lambda group, term=term, learners=learners: group.node.lead_alone(term, learners, now),  # type: ignore[misc]
+                lambda group, term=term, learners=learners: group.node.become_sole_voter(term, learners, now),  # type: ignore[misc]
             )
         self._owner.write([], durable, must_sync=True)
 
-    def _do(self, group_id: GroupId, step: Callable[[Replica], None]) -> None:
+    def _run_step(self, group_id: GroupId, step: Callable[[Replica], None]) -> None:
         replica = self._owner.group(group_id)
         if replica is None:
             return  # its topic was deleted: this node may have only just learned that

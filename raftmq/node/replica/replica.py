@@ -28,7 +28,7 @@ from raftmq.common.ids import CONTROLLER_GROUP, Generation, GroupId, LogIndex, N
 from raftmq.core.raft.errors import HistoryConflict
 from raftmq.core.raft.messages import Message, Ready
 from raftmq.core.raft.node import RaftNode
-from raftmq.core.raft.types import EntryKind, Role, earlier
+from raftmq.core.raft.types import EntryKind, Role, earlier_deadline
 from raftmq.core.records.compacted_segment import ROW, SegmentRow
 from raftmq.core.records.log_entry import CorruptEntry, LogEntry
 from raftmq.core.records.manifest import Manifest
@@ -85,9 +85,9 @@ class ReplicaOwner(Rounds, Protocol):
     def before_pauses(self, contact: Tick) -> Tick: ...
     def takes_records(self, node: NodeId) -> bool: ...
     def is_gone(self, member: ReplicaId, now: Tick, for_ms: int) -> bool: ...
-    def leadership_changed(self, replica: Replica) -> None: ...
-    def damage_found(self, replica: Replica, damage: StorageError | str) -> None: ...
-    def history_conflict(self, replica: Replica, conflict: str) -> None: ...
+    def on_leadership_changed(self, replica: Replica) -> None: ...
+    def on_damage_found(self, replica: Replica, damage: StorageError | str) -> None: ...
+    def on_history_conflict(self, replica: Replica, conflict: str) -> None: ...
     def log_compacted(self, replica: Replica) -> None: ...
     def snapshot_needed(self, replica: Replica) -> None: ...
     def read_answered(self, replica: Replica, number: int, index: LogIndex | None) -> None: ...
@@ -147,7 +147,7 @@ class Replica:
         self._end = LogEnd(row.anchor, log.last)
         self._read_back = ReadBack(row.group, row.generation)
         self._replication = Replication(node, self.tail, self._read_back, owner.takes_records)
-        self._seen = (node.role, node.term, node.leader)
+        self._last_leadership = (node.role, node.term, node.leader)
         self._commit_seen = node.commit_index
         self.commands: dict[LogIndex, tuple[Term, Callable[[object | RaftmqError], None]]] = {}
         self._drafted = 0
@@ -168,7 +168,7 @@ class Replica:
         try:
             self.node.step(message, now)
         except HistoryConflict as conflict:
-            self._owner.history_conflict(self, str(conflict))
+            self._owner.on_history_conflict(self, str(conflict))
             self.halt(f"the log has diverged from the other replicas: {conflict}", is_damaged=True)
 
     def tick(self, now: Tick) -> bool:
@@ -199,14 +199,14 @@ class Replica:
         self.commands[index] = (self.node.term, done)
         return index
 
-    def persisted(self, term: Term, index: LogIndex) -> None:
+    def on_persisted(self, term: Term, index: LogIndex) -> None:
         """Report that a batch of this replica's writes is durable."""
         if not self.status.is_halted:
-            self.node.persisted(term, index)
+            self.node.on_persisted(term, index)
 
     def read_done(self, order: ReadOrder, entries: tuple[LogEntry, ...]) -> None:
         """Accept entries that were read from disk."""
-        self._read_back.done(order, entries)
+        self._read_back.on_read_done(order, entries)
 
     def read_failed(self, order: ReadOrder, error: StorageError) -> bool:
         """Handle a failed read of log entries, and return whether it shows damage. The read then waits for
@@ -215,14 +215,14 @@ class Replica:
         A read of the database is first retried once. If it fails again, the replica halts unless it has applied the
         entries: it could neither apply them nor, as a leader, commit them.
         """
-        if not self._read_back.failed(order) or order.first < self.row.raft_start:
+        if not self._read_back.on_read_failed(order) or order.first < self.row.raft_start:
             return False
         is_located = isinstance(error, SegmentDamaged)
         if not is_located and order.first != self._failed_read:
             self._failed_read = order.first
             return False
         self._read_back.park(order)
-        self._owner.damage_found(self, error)
+        self._owner.on_damage_found(self, error)
         is_unapplied = order.reader is None or order.first > self.machine.applied_index
         if is_unapplied and not is_located and not self.status.is_halted:
             self.halt(str(error), is_damaged=True)
@@ -312,7 +312,7 @@ class Replica:
     def deadline(self) -> Tick | None:
         """Return when the next timer expires, in the Raft core or for a waiting producer."""
         node_deadline = self.node.deadline() if self.status.is_running else None
-        return node_deadline if self.leadership is None else earlier(node_deadline, self.leadership.deadline())
+        return node_deadline if self.leadership is None else earlier_deadline(node_deadline, self.leadership.deadline())
 
     def idle_while_alive(self, since: Tick) -> list[ReplicaId]:
         """Return the peer replicas on which this replica's timers depend: it needs no timer as long as they stay alive
@@ -344,7 +344,7 @@ class Replica:
         """Reset the replication state for a member that has restarted or may have lost frames."""
         self._read_back.forget(member)
         self._replication.forget(member)
-        self.node.member_restarted(member, is_new_process)
+        self.node.on_member_restarted(member, is_new_process)
 
     # -- the pump --------------------------------------------------------------------------------------------------
 
@@ -364,9 +364,9 @@ class Replica:
         self._end.set_clock(now)
         chain = self._end.chain
         try:
-            self._take_all(outbox)
+            self._process_all_ready(outbox)
             if self._snapshot is not None:
-                self._switch(outbox)
+                self._switch_to_snapshot(outbox)
             if not self.status.is_running:
                 return True
             has_only_appended = self._end.chain is not chain and self.id != CONTROLLER_GROUP
@@ -375,7 +375,7 @@ class Replica:
             else:
                 while self._apply(outbox):
                     has_only_appended = False
-                    if not self._take_all(outbox):  # what is applied may let the core send or commit more
+                    if not self._process_all_ready(outbox):  # what is applied may let the core send or commit more
                         break
             if (made := self.compaction_state.take()) is not None:
                 self._compact(made, outbox)
@@ -385,9 +385,9 @@ class Replica:
                 if self.on_appended is not None and self._end.offset != self._reported_end:
                     self._reported_end = self._end.offset
                     self.on_appended()
-                    self._take_all(outbox)
+                    self._process_all_ready(outbox)
                 self._replication.fill(self.id, outbox)
-                self._take_all(outbox)  # a follower may have to be told to fetch a snapshot
+                self._process_all_ready(outbox)  # a follower may have to be told to fetch a snapshot
         except (PoisonEntry, CorruptEntry, StorageError) as error:
             self.halt(str(error), is_damaged=isinstance(error, StorageError))
             return True
@@ -423,23 +423,23 @@ class Replica:
 
     def halt(self, reason: str, is_damaged: bool = False) -> None:
         """Stop taking part in the Raft group. `is_damaged` means that its stored data needs a repair or a rebuild."""
-        self.status = self.status.follow(ReplicaEvent.FIND_DAMAGE if is_damaged else ReplicaEvent.HALT)
+        self.status = self.status.after_event(ReplicaEvent.FIND_DAMAGE if is_damaged else ReplicaEvent.HALT)
         self.halt_reason = reason
         self._fail_commands(f"partition halted: {reason}")
-        self._owner.leadership_changed(self)
+        self._owner.on_leadership_changed(self)
         if is_damaged:
-            self._owner.damage_found(self, reason)
+            self._owner.on_damage_found(self, reason)
 
-    def _take_all(self, outbox: RoundOutput) -> bool:
+    def _process_all_ready(self, outbox: RoundOutput) -> bool:
         """Process all pending output (``Ready``) of the Raft core, and return whether there was any."""
         was_ready = False
         while self.node.has_ready() and not self.status.is_halted:
-            self._take(self.node.ready(), outbox)
+            self._process_ready(self.node.ready(), outbox)
             was_ready = True
         return was_ready
 
-    def _take(self, ready: Ready, outbox: RoundOutput) -> None:
-        if (ready.role, ready.term, ready.leader) != self._seen:
+    def _process_ready(self, ready: Ready, outbox: RoundOutput) -> None:
+        if (ready.role, ready.term, ready.leader) != self._last_leadership:
             self._notice_leadership(ready)
         made = outbox.round
         cut = None if ready.truncate_from is None else self._truncate(ready.truncate_from)
@@ -477,16 +477,16 @@ class Replica:
             self._owner.read_answered(self, request_id, None)
 
     def _notice_leadership(self, ready: Ready) -> None:
-        old_role, old_term, _ = self._seen
-        self._seen = (ready.role, ready.term, ready.leader)
+        old_role, old_term, _ = self._last_leadership
+        self._last_leadership = (ready.role, ready.term, ready.leader)
         self._fail_commands("leadership was lost", but_of=ready.term if ready.role is Role.LEADER else None)
         if ready.role is Role.LEADER and (ready.term != old_term or old_role is not Role.LEADER):
-            led_until = self._owner.before_pauses(self.node.led_until)
+            led_until = self._owner.before_pauses(self.node.previous_leader_seen_at)
             self._end.start_term(self._now, self._owner.wall_ms(self._now), led_until)
             self._replication.start_term()
         elif ready.role is not Role.LEADER:
             self._replication.end_term()
-        self._owner.leadership_changed(self)
+        self._owner.on_leadership_changed(self)
 
     def _fail_commands(self, why: str, but_of: Term | None = None) -> None:
         """Fail the uncommitted commands with LeadershipLost, except those proposed in the term `but_of`, which this
@@ -506,7 +506,7 @@ class Replica:
         self._end.truncate(self.header(LogIndex(index - 1)) if index > self.row.raft_start else None)
         assert first.base_offset == self._end.offset, "offsets must be contiguous"
         self.tail.truncate_from(index)
-        self._read_back.truncated()
+        self._read_back.on_log_truncated()
         return TruncateFrom(self.generation, index, first.base_offset)
 
     def _note_row(self, ready: Ready, outbox: RoundOutput) -> None:
@@ -561,7 +561,7 @@ class Replica:
     def _trim(self, outbox: RoundOutput) -> None:
         """Delete old log entries from this disk, up to the new log start that an applied command has set."""
         start = LogIndex(min(self.machine.raft_start, self.node.persisted_index + 1))
-        if start <= self.row.raft_start or start == self._failed_trim or not self.compaction_state.lets_trim:
+        if start <= self.row.raft_start or start == self._failed_trim or not self.compaction_state.allows_trim:
             return
         if (manifest := self.manifest) is not None:
             if manifest.cluster_id != self._owner.cluster_id:
@@ -582,7 +582,7 @@ class Replica:
                 f"removing old log entries would remove entry {last.index}, whose records must still be readable"
             )
         if self.compaction_state.segment is not None:
-            segment = self.compaction_state.trimmed(last.next_offset, log_start)
+            segment = self.compaction_state.on_trimmed(last.next_offset, log_start)
             outbox.round.ops.append(PutHeld(self.generation, ((ROW, segment.encode()),)))
         self._remove(last, outbox)
 
@@ -591,13 +591,13 @@ class Replica:
         outbox.round.ops.append(PutHeld(self.generation, made.rows))
         if made.last is not None:
             self._remove(made.last, outbox)
-        outbox.round.written += (partial(self._compacted, self.compaction_state, self.row.anchor.offset),)
+        outbox.round.written += (partial(self._finish_compaction_step, self.compaction_state, self.row.anchor.offset),)
 
-    def _compacted(self, compaction_state: CompactionState, log_begins: Offset) -> None:
+    def _finish_compaction_step(self, compaction_state: CompactionState, log_begins: Offset) -> None:
         """Finish a compaction step whose result is on disk, and tell the state machine where the log now begins. The
         state machine may drop its information about the removed entries only now that readers find their records in the
         compacted segment."""
-        compaction_state.written()
+        compaction_state.on_written()
         if compaction_state is self.compaction_state:
             self.machine.log_begins(log_begins)
             self._owner.log_compacted(self)
@@ -612,7 +612,7 @@ class Replica:
         self._put_rows(outbox)
         outbox.round.ops.extend(ops)
         self.node.compact(self.row.raft_start)
-        self._end.trimmed(self.row.anchor)
+        self._end.note_trimmed(self.row.anchor)
         if self.manifest is None:
             self.extents.drop_below(self.row.raft_start)
         self.drop_expired_extents()
@@ -620,7 +620,7 @@ class Replica:
     @property
     def manifest(self) -> Manifest | None:
         """The segments in the object store, or None if none was ever uploaded."""
-        return self.machine.offloaded
+        return self.machine.offloaded_manifest
 
     @property
     def evicted_below(self) -> Offset:
@@ -656,7 +656,7 @@ class Replica:
             return self._stored_header(index)
         except StorageError as error:
             if not self._is_replaced and index >= self.row.raft_start:
-                self._owner.damage_found(self, error)
+                self._owner.on_damage_found(self, error)
             raise
 
     def _stored_header(self, index: LogIndex) -> LogEntry:
@@ -689,7 +689,7 @@ class Replica:
         """
         self._snapshot = snapshot
 
-    def _switch(self, outbox: RoundOutput) -> None:
+    def _switch_to_snapshot(self, outbox: RoundOutput) -> None:
         """Queue the writes that replace the replica's data with the received snapshot. The Raft core must get no input
         until they are durable, because its writes would belong to neither the old nor the new copy of the data."""
         snapshot = self._snapshot
@@ -700,21 +700,21 @@ class Replica:
             self._snapshot = None
             outbox.round.ops.extend(self.set_installing(None))
             self.node.snapshot_installed(snapshot.meta)
-        self._take_all(outbox)
+        self._process_all_ready(outbox)
         if is_wanted and not self.status.is_halted:
-            self.status = self.status.follow(ReplicaEvent.BEGIN_SWITCH)
+            self.status = self.status.after_event(ReplicaEvent.BEGIN_SWITCH)
             self.row, ops = installed_row(self.row, snapshot)
             outbox.round.ops.extend(ops)
             outbox.round.must_sync = True
             outbox.round.installed += ((self.id, self.row.generation),)
 
-    def switched(self) -> None:
+    def on_snapshot_installed(self) -> None:
         """Resume from an installed snapshot, now that its data is durable and the replica's old data is gone."""
         snapshot = self._snapshot
         self._snapshot = None
         assert snapshot is not None
         assert self._is_replaced
-        self.status = self.status.follow(ReplicaEvent.END_SWITCH)
+        self.status = self.status.after_event(ReplicaEvent.END_SWITCH)
         self.generation = self.row.generation
         self.machine, self.extents, self.compaction_state = (
             snapshot.machine,
@@ -742,7 +742,7 @@ class Replica:
         commit = until = self._commit_seen = self.node.commit_index
         self._is_apply_deferred = False
         if machine.is_busy:
-            machine.work()
+            machine.run_deferred_work()
             self._owner.touch(self.id)
             return False
         if commit - machine.applied_index > APPLY_PER_REPLICA:
@@ -752,7 +752,7 @@ class Replica:
             entry = self.tail.get(index) or self._read_back.get(None, index)
             if entry is None:
                 last = min(commit, LogIndex(self.tail.first_index - 1))
-                self._read_back.order(None, index, last, outbox)
+                self._read_back.request_read(None, index, last, outbox)
                 break
             result = machine.apply(entry)
             self.extents.add(entry)
@@ -771,8 +771,8 @@ class Replica:
             self._owner.touch(self.id)
         if self.node.applied_index >= applied:
             return False
-        self.node.applied(applied)
-        self._read_back.spent(None, applied)
+        self.node.on_applied(applied)
+        self._read_back.drop_if_consumed(None, applied)
         return True
 
 

@@ -83,7 +83,7 @@ class ReplicaScan:
             self._has_met_damage = True
             if self._is_current():
                 _log.error("stored records are damaged", group=self._replica.id, error=str(error))
-                self._replicas.damage_found(self._replica, error)
+                self._replicas.on_damage_found(self._replica, error)
 
     async def _read_log(self) -> AsyncIterator[ScanStep]:
         replica = self._replica
@@ -105,7 +105,7 @@ class ReplicaScan:
                 result = await self._read(work, is_stored)
             except SegmentDamaged as damage:
                 self._has_met_damage = True
-                self._replicas.damage_found(replica, damage)
+                self._replicas.on_damage_found(replica, damage)
                 self.next_index = damage.next_index  # The repair verifies the whole file.
                 chain = None
                 continue

@@ -38,35 +38,35 @@ class ReadBack:
     def __init__(self, group: GroupId, generation: Generation) -> None:
         self._group = group
         self._generation = generation
-        self._held: dict[ReplicaId | None, EntryCache] = {}
+        self._buffers: dict[ReplicaId | None, EntryCache] = {}
         self._ordered: set[ReplicaId | None] = set()
         self._parked: dict[ReplicaId | None, LogIndex] = {}
         """The damaged entry at which each reader waits."""
         self._epoch = 0
 
     def __bool__(self) -> bool:
-        return bool(self._held)
+        return bool(self._buffers)
 
     @property
     def readers(self) -> list[ReplicaId | None]:
         """The followers for which entries from disk are buffered. None stands for the local state machine."""
-        return list(self._held)
+        return list(self._buffers)
 
-    def order(self, reader: ReplicaId | None, first: LogIndex, last: LogIndex, outbox: RoundOutput) -> None:
+    def request_read(self, reader: ReplicaId | None, first: LogIndex, last: LogIndex, outbox: RoundOutput) -> None:
         """Request a read of [first, last], unless one is in progress for `reader` or has met damage there."""
         if reader not in self._ordered and self._parked.get(reader) != first:
             self._ordered.add(reader)
             outbox.reads.append(ReadOrder(self._group, self._generation, first, last, READ_BYTES, reader, self._epoch))
 
-    def done(self, order: ReadOrder, entries: tuple[LogEntry, ...]) -> None:
+    def on_read_done(self, order: ReadOrder, entries: tuple[LogEntry, ...]) -> None:
         """Buffer the entries of a completed read."""
         self._ordered.discard(order.reader)
         self.forget(order.reader)
         if entries and order.epoch == self._epoch:
-            held = self._held[order.reader] = EntryCache(entries[0].index)
+            held = self._buffers[order.reader] = EntryCache(entries[0].index)
             held.append(entries)
 
-    def failed(self, order: ReadOrder) -> bool:
+    def on_read_failed(self, order: ReadOrder) -> bool:
         """Handle a failed disk read. Return True if it is a real failure, and False if the log was truncated after the
         read was requested.
         """
@@ -81,28 +81,28 @@ class ReadBack:
         self._parked.clear()
 
     def get(self, reader: ReplicaId | None, index: LogIndex) -> LogEntry | None:
-        held = self._held.get(reader)
+        held = self._buffers.get(reader)
         return None if held is None else held.get(index)
 
     def range(self, reader: ReplicaId, first: LogIndex, last: LogIndex, max_bytes: int) -> tuple[LogEntry, ...]:
         """Return the buffered entries from `first` to `last` for the follower `reader`, up to `max_bytes` but at least
         one, or () if `first` is not buffered.
         """
-        held = self._held.get(reader)
+        held = self._buffers.get(reader)
         return () if held is None else held.range(first, last, max_bytes)
 
-    def spent(self, reader: ReplicaId | None, done: LogIndex) -> None:
+    def drop_if_consumed(self, reader: ReplicaId | None, done: LogIndex) -> None:
         """Drop the entries buffered for `reader` if it has received all of them. It has the entries up to index
         `done`."""
-        if reader in self._held and self._held[reader].next_index <= done + 1:
-            del self._held[reader]
+        if reader in self._buffers and self._buffers[reader].next_index <= done + 1:
+            del self._buffers[reader]
 
     def forget(self, reader: ReplicaId | None) -> None:
-        self._held.pop(reader, None)
+        self._buffers.pop(reader, None)
 
-    def truncated(self) -> None:
+    def on_log_truncated(self) -> None:
         """Discard all buffers and reads in progress, because the log was truncated."""
-        self._held.clear()
+        self._buffers.clear()
         self.unpark()
         self._epoch += 1
 
@@ -161,15 +161,15 @@ class Replication:
         cached = self._tail.range(order.first, order.last, order.max_bytes)
         if not cached or cached[-1].index != order.last:
             return False
-        entries, size = _for_core(cached)
+        entries, size = _to_core_entries(cached)
         if size > LARGE_BYTES:
             return False
         links = outbox.links
         channel = Channel.RAFT
         for member in self._node.followers():
-            if not (links.takes(group, member.node, channel, size) and self._takes_records(member.node)):
+            if not (links.has_capacity(group, member.node, channel, size) and self._takes_records(member.node)):
                 return False
-        for message in self._node.sent_to_all(order, entries, size):
+        for message in self._node.build_appends_for_all(order, entries, size):
             node = message.target.node
             links.fill(node, channel, size)
             outbox.send(node, GroupMessage(group, message), channel)
@@ -190,17 +190,19 @@ class Replication:
         if is_cached:
             key = order.first, order.last, most
             if key not in prepared:
-                prepared[key] = _for_core(self._tail.range(*key))
+                prepared[key] = _to_core_entries(self._tail.range(*key))
             entries, size = prepared[key]
         is_large = is_cached and size > LARGE_BYTES
         is_on_bulk = self._is_on_bulk(target)
         channel = Channel.BULK if is_large or is_on_bulk or not is_cached else Channel.RAFT
         # An append that overtook earlier ones would be rejected. Their replies lead to another attempt.
         could_overtake = is_large and not is_on_bulk and self._node.match_index(target) < order.prev_index
-        if could_overtake or not links.takes(group, node, channel, size, urgent=is_cached and channel is Channel.BULK):
+        if could_overtake or not links.has_capacity(
+            group, node, channel, size, urgent=is_cached and channel is Channel.BULK
+        ):
             return self._send_empty(group, self._node.next_append(target, bare=True), outbox)
         if not is_cached:
-            entries, size = _for_core(self._from_disk(order, most, outbox))
+            entries, size = _to_core_entries(self._from_disk(order, most, outbox))
         if not entries:
             links.fill(node, channel, READ_BYTES)
             return False
@@ -209,8 +211,8 @@ class Replication:
         links.fill(node, channel, size)
         last = entries[-1].index
         if channel is Channel.BULK:
-            self._sent_on_bulk(target, last)
-        outbox.send(node, GroupMessage(group, self._node.sent(order, entries)), channel)
+            self._note_sent_on_bulk(target, last)
+        outbox.send(node, GroupMessage(group, self._node.build_append(order, entries)), channel)
         return last < order.last  # an append that reaches the end of the log also carries the commit index
 
     def _send_empty(self, group: GroupId, order: AppendOrder | None, outbox: RoundOutput) -> bool:
@@ -221,8 +223,8 @@ class Replication:
         channel = Channel.RAFT
         if self._is_on_bulk(order.target):
             channel = Channel.BULK
-            self._sent_on_bulk(order.target, order.prev_index)
-        outbox.send(order.target.node, GroupMessage(group, self._node.sent(order, ())), channel)
+            self._note_sent_on_bulk(order.target, order.prev_index)
+        outbox.send(order.target.node, GroupMessage(group, self._node.build_append(order, ())), channel)
         return True
 
     def _from_disk(self, order: AppendOrder, max_bytes: int, outbox: RoundOutput) -> tuple[LogEntry, ...]:
@@ -235,7 +237,7 @@ class Replication:
         if not entries:
             # Read only what is certainly on disk. The rest is in the entry cache.
             last = min(order.last, LogIndex(self._tail.first_index - 1))
-            self._read_back.order(order.target, order.first, last, outbox)
+            self._read_back.request_read(order.target, order.first, last, outbox)
         for at, entry in enumerate(entries):
             if entry.is_placeholder:  # The follower could not apply it.
                 if not at:
@@ -258,17 +260,17 @@ class Replication:
         del self._bulk_until[target]
         return False
 
-    def _sent_on_bulk(self, target: ReplicaId, last: LogIndex) -> None:
+    def _note_sent_on_bulk(self, target: ReplicaId, last: LogIndex) -> None:
         self._bulk_until[target] = max(last, self._bulk_until.get(target, last))
 
     def _drop_spent(self) -> None:
         """Drop the read buffers that their followers no longer need."""
         for reader in self._read_back.readers:
             if reader is not None:
-                self._read_back.spent(reader, self._node.match_index(reader))
+                self._read_back.drop_if_consumed(reader, self._node.match_index(reader))
 
 
-def _for_core(entries: tuple[LogEntry, ...]) -> tuple[tuple[Entry, ...], int]:
+def _to_core_entries(entries: tuple[LogEntry, ...]) -> tuple[tuple[Entry, ...], int]:
     """Convert stored log entries to the Raft core's ``Entry`` type, and return them with their total size in bytes."""
     wrapped = []
     total = 0

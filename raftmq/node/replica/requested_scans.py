@@ -59,19 +59,19 @@ class RequestedScans:
         self._obstacle_of = obstacle_of
         self._verifications: dict[tuple[int, GroupId], _Verification] = {}
         """The verifications by operation and group."""
-        self._asked = asyncio.Event()
+        self._request_event = asyncio.Event()
         self.bytes_per_s = bytes_per_s
         self.peer_methods = VERIFY_REPLICA.handled_by(self._handle)
 
     async def run(self) -> None:
         while True:
-            await self._asked.wait()
-            self._asked.clear()
+            await self._request_event.wait()
+            self._request_event.clear()
             self._forget_abandoned()
             for verification in list(self._verifications.values()):
                 if verification.steps is None:
                     continue
-                self._asked.set()
+                self._request_event.set()
                 if (step := await anext(verification.steps, None)) is not None:
                     verification.read_bytes += step.size
                     await asyncio.sleep(step.cost_bytes / self.bytes_per_s)
@@ -101,7 +101,7 @@ class RequestedScans:
         if replica.row.suspect or applied_and_stored(replica) < verification.committed_index:
             return False
         verification.steps = self._scan(verification, ReplicaScan(self._replicas, self._reader, replica, RETRY_S))
-        self._asked.set()
+        self._request_event.set()
         return True
 
     async def _scan(self, verification: _Verification, scan: ReplicaScan) -> AsyncIterator[ScanStep]:

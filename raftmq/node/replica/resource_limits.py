@@ -18,7 +18,7 @@ from raftmq.common.frozen_dataclass import frozen
 from raftmq.core.raft.messages import AppendEntries
 from raftmq.core.raft.types import Entry, EntryKind
 from raftmq.core.records.log_entry import LogEntry
-from raftmq.node.background_tasks import supervised
+from raftmq.node.background_tasks import start_supervised
 from raftmq.node.io_interfaces import DiskLevel, StorageError, StorageExhausted
 
 _log = structlog.get_logger(__name__)
@@ -145,8 +145,8 @@ class SpaceWatch:
 
     async def start(self) -> None:
         """Take the first measurement and start the task."""
-        await self.look()
-        self._task = supervised(self._run(), "disk-space")
+        await self.measure()
+        self._task = start_supervised(self._run(), "disk-space")
 
     async def stop(self) -> None:
         """Stop the task and wait until it no longer uses the disk. This is idempotent."""
@@ -154,7 +154,7 @@ class SpaceWatch:
         if self._task is not None:
             await self._task
 
-    async def look(self) -> None:
+    async def measure(self) -> None:
         """Measure the free disk space, report any change of its level, and reclaim space if it is low."""
         try:
             space = self.space = await asyncio.to_thread(self._look)
@@ -197,7 +197,7 @@ class SpaceWatch:
                 async with asyncio.timeout(until_turn_s(self._pause_s())):
                     await self._stopping.wait()
             except TimeoutError:
-                await self.look()
+                await self.measure()
 
 
 def carries_records(message: object) -> bool:

@@ -34,7 +34,7 @@ class ReplicaSettings:
     kafka_address: tuple[str, int] | None = None
     """The addresses and `downgrade_window_ms` are announced to the other nodes. See `NodeHeartbeats`."""
 
-    def raft_of(self, group: GroupId) -> RaftConfig:
+    def raft_config(self, group: GroupId) -> RaftConfig:
         """Return the consensus settings for a Raft group. Every node waits for commits of the controller's Raft group,
         so its followers are notified at once.
         """

@@ -20,7 +20,7 @@ def load_machine(create_machine: CreateMachine[Machine], row: ReplicaRow, store:
     machine = create_machine(row.group, row.kind)
     try:
         for kind in StateKind:
-            stored = store.state(row.generation, kind, machine.loaded_from(kind))
+            stored = store.state(row.generation, kind, machine.first_key_to_load(kind))
             machine.load((kind, key, value) for key, value in stored)
         for _ in machine.finish_loading():
             pass

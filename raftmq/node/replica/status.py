@@ -32,7 +32,7 @@ class ReplicaStatus(Enum):
         self.is_running = value == "running"
         self.is_halted = value in ("halted", "damaged")
 
-    def follow(self, event: ReplicaEvent) -> ReplicaStatus:
+    def after_event(self, event: ReplicaEvent) -> ReplicaStatus:
         """Return the status after `event`, which must be possible in this one."""
         assert event in TRANSITIONS[self], f"{event.name} is impossible while a replica is {self.value}"
         return TRANSITIONS[self][event]

@@ -60,9 +60,9 @@ class QueuedState:
         Later writes do not change the result, which may be read on another thread. Raises StorageError, now or then.
         """
         opened = [(kind, store.state(self._generation, kind)) for kind in StateKind]
-        return ((kind, key, value) for kind, stored in opened for key, value in self._changed(kind, stored))
+        return ((kind, key, value) for kind, stored in opened for key, value in self._overlay_changes(kind, stored))
 
-    def _changed(self, kind: StateKind, stored: Iterator[tuple[bytes, bytes]]) -> Iterator[tuple[bytes, bytes]]:
+    def _overlay_changes(self, kind: StateKind, stored: Iterator[tuple[bytes, bytes]]) -> Iterator[tuple[bytes, bytes]]:
         values = self.values[kind]
         dropped = self._dropped[kind]
         if not (values or dropped):

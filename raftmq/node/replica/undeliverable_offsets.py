@@ -52,7 +52,7 @@ class _Run(NamedTuple):
     def visible(self) -> int:
         return self.end - self.first - self.records
 
-    def joined(self, later: _Run) -> _Run:
+    def merge(self, later: _Run) -> _Run:
         return self._replace(end=later.end, records=self.records + later.records, size=self.size + later.size)
 
 
@@ -79,7 +79,7 @@ class HiddenOffsets:
             summary.open_ranges.extend([number for run in batches for number in (producer, *run[:4])])
 
     @classmethod
-    def restored(cls, summary: LogSummary) -> HiddenOffsets:
+    def from_summary(cls, summary: LogSummary) -> HiddenOffsets:
         """Raises ValueError if `summary` is malformed."""
         hidden = cls()
         records_before = size_before = 0
@@ -107,7 +107,7 @@ class HiddenOffsets:
             self._insert([run] if header.flags & FLAG_COMMIT else [*batches, run])
         elif header.flags & FLAG_TRANSACTIONAL:
             batches = self._open.setdefault(header.producer_id, [])
-            batches.append(batches.pop().joined(run) if batches and batches[-1].end == run.first else run)
+            batches.append(batches.pop().merge(run) if batches and batches[-1].end == run.first else run)
 
     def prepend(self, ranges: list[tuple[int, int, int, int]]) -> None:
         """Add ranges that precede all others, each as its first offset, end, hidden records and their size."""
@@ -157,7 +157,7 @@ class HiddenOffsets:
             if not runs:
                 runs.append(run)
             elif run.first == (last := runs[-1]).end and not (last.visible or run.visible):
-                runs[-1] = last.joined(run)
+                runs[-1] = last.merge(run)
             else:
                 runs.append(_Run(*run[:4], last.records_before + last.records, last.size_before + last.size))
         if len(runs) >= self._merge_at:
@@ -171,7 +171,7 @@ class HiddenOffsets:
         decided = min((batches[0].first for batches in self._open.values()), default=self._runs[-1].end)
         kept = [first]
         for run in others:
-            joined = kept[-1].joined(run)
+            joined = kept[-1].merge(run)
             if joined.visible * PRECISION <= self.visible(run.end, decided):
                 kept[-1] = joined
             else:

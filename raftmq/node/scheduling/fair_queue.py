@@ -63,7 +63,7 @@ class _Level(Generic[MemberT]):
         self._count += 1
         heappush(self.heap, (member.tag, self._count, member))
 
-    def served(self, member: MemberT, cost_s: float, *, has_more: bool) -> None:
+    def charge_step(self, member: MemberT, cost_s: float, *, has_more: bool) -> None:
         """Charge a step to a member that was taken from the heap.
 
         Virtual time follows the tags of the busy members. If it ran ahead of them, they would have as much credit as an
@@ -105,7 +105,7 @@ class _User(_Member, Generic[StepT]):
 
 
 class FairQueue(Generic[StepT]):
-    """The waiting steps of all connections. Each ``take`` must be followed by ``served``."""
+    """The waiting steps of all connections. Each ``take`` must be followed by ``charge_step``."""
 
     def __init__(self) -> None:
         self.size = 0
@@ -136,13 +136,13 @@ class FairQueue(Generic[StepT]):
         lane = heappop(new.heap if is_new_next else urgent.heap)[2]
         return lane, lane.steps.popleft()
 
-    def served(self, lane: Lane[StepT], cost_s: float) -> None:
+    def charge_step(self, lane: Lane[StepT], cost_s: float) -> None:
         user = lane.user
         assert user is not None
-        user.lanes[lane.work_class].served(lane, cost_s, has_more=bool(lane.steps))
+        user.lanes[lane.work_class].charge_step(lane, cost_s, has_more=bool(lane.steps))
         urgent, new = user.lanes
         if lane.work_class is WorkClass.NEW:
             user.owed_s = user.owed_s - (1 - NEW_SHARE) * cost_s if urgent.heap else 0.0
         elif new.heap:
             user.owed_s += NEW_SHARE * cost_s
-        self._waiting.served(user, cost_s, has_more=bool(urgent.heap or new.heap))
+        self._waiting.charge_step(user, cost_s, has_more=bool(urgent.heap or new.heap))

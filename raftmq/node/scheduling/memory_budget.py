@@ -111,12 +111,12 @@ class MemoryBudget:
         self._waiting: dict[tuple[str, Purpose], deque[_Waiter]] = {}
 
     @property
-    def used(self) -> int:
+    def used_bytes(self) -> int:
         """Number of bytes in flight."""
         return self._counted + self.others()
 
     @property
-    def allowed(self) -> int:
+    def allowed_bytes(self) -> int:
         """Number of bytes that may be in flight now."""
         return max(self.capacity - self._fixed, self.capacity // LEAST_SHARE)
 
@@ -124,7 +124,7 @@ class MemoryBudget:
         """Record the process's resident size in bytes."""
         self.resident = resident
         self._unmeasured = 0
-        used = self.used
+        used = self.used_bytes
         if used <= self.capacity // LEAST_SHARE:
             self._fixed_at_rest = max(0, resident - used)
         self._fixed = max(resident - used, min(resident, self._fixed_at_rest))
@@ -139,11 +139,11 @@ class MemoryBudget:
         return self._fixed > self.capacity * 3 // 4
 
     def take(self, size: int, purpose: Purpose = Purpose.REQUESTS) -> None:
-        """Count `size` more bytes as in flight. The caller must release them later with ``give``."""
+        """Count `size` more bytes as in flight. The caller must release them later with ``release``."""
         self._counted += size
         self.by_purpose[purpose] += size
 
-    def give(self, size: int, purpose: Purpose = Purpose.REQUESTS) -> None:
+    def release(self, size: int, purpose: Purpose = Purpose.REQUESTS) -> None:
         self._counted -= size
         self.by_purpose[purpose] -= size
         assert self.by_purpose[purpose] >= 0, "more was given back than taken"
@@ -163,8 +163,8 @@ class MemoryBudget:
         """
         responses = self.by_purpose[Purpose.RESPONSES]
         least = self.capacity // LEAST_SHARE
-        used = self.used - responses - (self.by_purpose[Purpose.PUBLISHES] if is_admitted else 0)
-        allowed = max(self.allowed - responses, least)
+        used = self.used_bytes - responses - (self.by_purpose[Purpose.PUBLISHES] if is_admitted else 0)
+        allowed = max(self.allowed_bytes - responses, least)
         if not used or used + size <= allowed:
             return True
         flow = current_flow()
@@ -180,9 +180,10 @@ class MemoryBudget:
         """Raise MemoryPressure if a limit is configured and there is no room for a request of `size` bytes."""
         if self.limit and not self.has_room(size, is_admitted=is_admitted):
             self.reject(
-                f"this node is low on memory: calls in flight use {self.used} of the {self.allowed} bytes allowed",
-                used=self.used,
-                allowed=self.allowed,
+                f"this node is low on memory: calls in flight use {self.used_bytes} of the {self.allowed_bytes} bytes "
+                f"allowed",
+                used=self.used_bytes,
+                allowed=self.allowed_bytes,
             )
 
     def check_state(self, partition_bytes: int) -> None:
@@ -219,7 +220,7 @@ class MemoryBudget:
 
     def _free(self, purpose: Purpose) -> int:
         """Return what may still be reserved. Half of the capacity is kept for caches, which grow with the load."""
-        free = min(self.allowed, self.capacity // 2) - self.used
+        free = min(self.allowed_bytes, self.capacity // 2) - self.used_bytes
         if purpose is Purpose.TRANSACTIONS and self.limit:
             free = min(free, self.limit // TRANSACTIONS_SHARE - self.by_purpose[purpose])
         return min(free, self.ceilings[purpose] - self.by_purpose[purpose]) if purpose in self.ceilings else free
@@ -234,10 +235,13 @@ class MemoryBudget:
         can finish. One that is larger than all free memory may when little else is reserved.
         """
         reserved = self.by_purpose[key[1]]
-        fits = size <= self._free(key[1]) or reserved < self.allowed // 4
+        fits = size <= self._free(key[1]) or reserved < self.allowed_bytes // 4
         if not reserved or (fits and self._headroom(key) > 0):
             return True
-        return self._is_modest(key[0], size) and self.used + size <= self.allowed + self.capacity // LEAST_SHARE // 2
+        return (
+            self._is_modest(key[0], size)
+            and self.used_bytes + size <= self.allowed_bytes + self.capacity // LEAST_SHARE // 2
+        )
 
     def _enqueue(self, reservation: Reservation, size: int) -> asyncio.Future[None]:
         loop = asyncio.get_running_loop()
@@ -308,7 +312,7 @@ class Reservation:
         if change > 0:
             budget.take(change, self._purpose)
         else:
-            budget.give(-change, self._purpose)
+            budget.release(-change, self._purpose)
 
     def release(self) -> None:
         self.resize(0)
@@ -339,7 +343,7 @@ class Reservation:
         assert all(other._purpose is not self._purpose for other in held), "a task waits for memory that it holds"
         await self._budget._enqueue(self, size)
 
-    def affordable(self, wanted: int) -> int:
+    def affordable_bytes(self, wanted: int) -> int:
         """Return how many of `wanted` bytes to read. That gets less as memory gets short."""
         return min(wanted, max(self.size, SMALL_BYTES // 2, self._budget._headroom(self.key) // READ_SHARE))
 

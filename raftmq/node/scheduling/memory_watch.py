@@ -16,7 +16,7 @@ from typing import Protocol
 import structlog
 
 from raftmq.common.aligned_timers import next_turn
-from raftmq.node.background_tasks import supervised
+from raftmq.node.background_tasks import start_supervised
 from raftmq.node.scheduling.memory_budget import MemoryBudget
 
 _log = structlog.get_logger(__name__)
@@ -99,22 +99,22 @@ class MemoryWatch:
 
     def start(self) -> None:
         self._update_capacity()
-        self.look()
-        self._budget.measure = self._look_soon
-        self._task = supervised(self._run(), "memory")
+        self.measure()
+        self._budget.measure = self._measure_soon
+        self._task = start_supervised(self._run(), "memory")
 
     def stop(self) -> None:
         """Stop measuring. This is idempotent."""
         if self._task is not None:
             self._task.cancel()
 
-    def _look_soon(self) -> None:
+    def _measure_soon(self) -> None:
         """Measure in the next pass, because the caller may be in the middle of using a cache."""
         if not self._is_due:
             self._is_due = True
-            asyncio.get_running_loop().call_soon(self.look)
+            asyncio.get_running_loop().call_soon(self.measure)
 
-    def look(self) -> None:
+    def measure(self) -> None:
         """Take one measurement. Reading /proc takes microseconds and never waits for a disk."""
         budget = self._budget
         self._is_due = False
@@ -125,7 +125,13 @@ class MemoryWatch:
             if (time.monotonic() - self._tight_at < CALM_S) != self._is_logged:
                 self._is_logged = not self._is_logged
                 log = _log.warning if budget.is_tight else _log.info
-                log("memory", tight=budget.is_tight, resident=budget.resident, limit=budget.capacity, used=budget.used)
+                log(
+                    "memory",
+                    tight=budget.is_tight,
+                    resident=budget.resident,
+                    limit=budget.capacity,
+                    used=budget.used_bytes,
+                )
         for cache in self._caches if budget.is_tight else ():
             cache.shrink(budget.capacity // CACHE_SHARE)
 
@@ -134,9 +140,9 @@ class MemoryWatch:
             await next_turn(LOOK_EVERY_S)
             if not looks % LOOKS_PER_UPDATE:
                 self._update_capacity()
-            self.look()
+            self.measure()
             if self._budget.is_tight and time.monotonic() - self._trimmed_at >= TRIM_EVERY_S:
                 gc.collect(1)  # the tracebacks of recent errors can hold whole requests in reference cycles
                 await asyncio.to_thread(self._trim)
                 self._trimmed_at = time.monotonic()
-                self.look()
+                self.measure()

@@ -96,12 +96,14 @@ class Flow:
 
     def task(self, work: Coroutine[Any, Any, T], work_class: WorkClass = WorkClass.NEW) -> Coroutine[Any, Any, T]:
         """Return the coroutine for a new task that runs `work` in this flow. Tasks that it creates inherit the flow."""
-        return _Scheduled(work, self, work_class)
+        return _ScheduledCoroutine(work, self, work_class)
 
     def run(self, work: Coroutine[Any, Any, T], work_class: WorkClass = WorkClass.NEW) -> Awaitable[T]:
         """Return an awaitable that runs `work` in this flow, within the current task."""
         step = _running.step
-        return _Scheduled(work, self, work_class) if step is None else _moved(step, work, self, work_class)
+        return (
+            _ScheduledCoroutine(work, self, work_class) if step is None else _run_in_flow(step, work, self, work_class)
+        )
 
     def call(self, callback: Callable[[], object], work_class: WorkClass = WorkClass.NEW) -> None:
         """Call `callback` as a step of its own: now, or when it has its turn."""
@@ -255,7 +257,7 @@ class Scheduler:
                 cost_s = elapsed_s = left_s - self.left_s
                 if work_clock:
                     cost_s = max(work_clock() - worked_s, min(elapsed_s, PAUSE_CHARGED_S))
-                queue.served(lane, cost_s)
+                queue.charge_step(lane, cost_s)
                 self.history.add(self._dispatched_s, flow.client, lane.work_class, self.age_s - since_s, cost_s)
 
 
@@ -284,14 +286,14 @@ class _Step:
                 scheduler.run_low()
 
 
-class _Running(threading.local):
+class _CurrentStep(threading.local):
     step: _Step | None = None
 
 
-_running = _Running()
+_running = _CurrentStep()
 
 
-class _Scheduled(_Step, Coroutine[Any, Any, T], Generic[T]):
+class _ScheduledCoroutine(_Step, Coroutine[Any, Any, T], Generic[T]):
     """A coroutine that resumes another one only when it has its turn."""
 
     __slots__ = ("_error", "_work")
@@ -331,7 +333,7 @@ class _Scheduled(_Step, Coroutine[Any, Any, T], Generic[T]):
     def __await__(self) -> Generator[Any, None, T]:
         return self
 
-    def __iter__(self) -> _Scheduled[T]:
+    def __iter__(self) -> _ScheduledCoroutine[T]:
         return self
 
     @property
@@ -390,12 +392,12 @@ class _Turn:
 def _create_task(
     factory: Callable[..., Any] | None, loop: asyncio.AbstractEventLoop, work: Any, **options: Any
 ) -> asyncio.Future[Any]:
-    if (step := _running.step) is not None and type(work) is not _Scheduled:
-        work = _Scheduled(work, step.flow, step.work_class)
+    if (step := _running.step) is not None and type(work) is not _ScheduledCoroutine:
+        work = _ScheduledCoroutine(work, step.flow, step.work_class)
     return asyncio.Task(work, loop=loop, **options) if factory is None else factory(loop, work, **options)
 
 
-async def _moved(step: _Step, work: Coroutine[Any, Any, T], flow: Flow, work_class: WorkClass) -> T:
+async def _run_in_flow(step: _Step, work: Coroutine[Any, Any, T], flow: Flow, work_class: WorkClass) -> T:
     before = step.flow, step.work_class
     step.flow = flow
     step.work_class = work_class
@@ -452,7 +454,7 @@ async def pause() -> None:
         await _Turn(step)
 
 
-async def paced(items: Iterable[T] | None) -> AsyncIterator[T]:
+async def iterate_with_pauses(items: Iterable[T] | None) -> AsyncIterator[T]:
     """Iterate over `items` with a ``pause`` after each. Use it for loops whose length a client controls."""
     for item in items or ():
         yield item
@@ -468,7 +470,7 @@ async def continue_as(work_class: WorkClass) -> None:
             await _Turn(step)
 
 
-async def promptly(result: Awaitable[T]) -> T:
+async def await_with_priority(result: Awaitable[T]) -> T:
     """Await `result`, and continue without waiting for a turn if it suspends only once.
 
     Use it where a wait would keep something scarce or unaccounted, and ``pause`` as soon as that is dealt with.

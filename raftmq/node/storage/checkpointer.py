@@ -25,7 +25,7 @@ from raftmq.common.ids import LogIndex
 from raftmq.node.io_interfaces import StorageError, StorageExhausted, StorageStalled
 from raftmq.node.storage.disk_store import DiskStore
 from raftmq.node.storage.keys import Family
-from raftmq.node.storage.segments.appender import Step
+from raftmq.node.storage.segments.appender import FileStep
 from raftmq.node.storage.segments.mover import Mover
 
 MIB = 1 << 20
@@ -111,10 +111,10 @@ class Checkpointer:
         self._tails.checkpoint_due.set()
         self._thread.join()
 
-    def give_back(self) -> None:
-        """Run ``RocksStore.give_back``, without letting it write long tails to RocksDB's files."""
+    def free_memory(self) -> None:
+        """Run ``RocksStore.free_memory``, without letting it write long tails to RocksDB's files."""
         with self._after_moving():
-            self._database.give_back()
+            self._database.free_memory()
 
     def reclaim(self, spare: int) -> None:
         """Run ``RocksStore.reclaim``, without letting it write long tails to RocksDB's files."""
@@ -125,7 +125,7 @@ class Checkpointer:
     def _after_moving(self) -> Iterator[None]:
         if self._working.acquire(timeout=CHECK_EVERY_S):  # Otherwise a checkpoint is already moving them.
             try:
-                with self._postponing():
+                with self._postpone_on_error():
                     self._move_tails()
             finally:
                 self._working.release()
@@ -152,15 +152,15 @@ class Checkpointer:
                 self._store.reader.close_idle()
                 if self._database.reserve.missing_bytes and self._spare_bytes() >= 0 and self._has_data_to_free():
                     self._database.reserve.refill()
-            with self._postponing():
+            with self._postpone_on_error():
                 self._remove_garbage()
-            with self._postponing():
+            with self._postpone_on_error():
                 had_segments = self._database.has_segments
                 self.mover.enable(self._cluster_version())
                 self._is_due |= self._database.has_segments and not had_segments
                 if self._is_due or self._tails.written_bytes >= self._tails.checkpoint_at:
                     self._checkpoint()
-            with self._postponing():
+            with self._postpone_on_error():
                 if (
                     self._pending.has_removed
                     and time.monotonic() >= self._next_reclaim_s
@@ -176,7 +176,7 @@ class Checkpointer:
         return stored >= self._database.tuning.wal_total // RESERVE_SHARE
 
     @contextmanager
-    def _postponing(self) -> Iterator[None]:
+    def _postpone_on_error(self) -> Iterator[None]:
         """Suppress the errors after which the work can be tried again later, and log each new one."""
         try:
             yield
@@ -209,9 +209,9 @@ class Checkpointer:
             for step in steps:
                 if self._stopping.is_set():
                     break
-                if step is Step.READ and self._spare_bytes() < self._store.sizes.move_bytes_max:
+                if step is FileStep.READ and self._spare_bytes() < self._store.sizes.move_bytes_max:
                     raise StorageStalled("the disk is too full to move records to segment files")
-                if step is Step.MOVED:
+                if step is FileStep.MOVED:
                     self._remove_garbage()
                     arrived = self._tails.written_bytes - written_before + self._interval
                     if mover.moved_bytes - moved_before > 2 * arrived:

@@ -56,7 +56,7 @@ class DataDirectory:
         try:
             if create:
                 _restore_owner_access(path)
-            self.path = path = _place(path)
+            self.path = path = _storage_path(path)
             if create:
                 _make(path)
                 _restore_owner_access(path)
@@ -209,7 +209,7 @@ def _make(path: Path) -> None:
     sync_directory(path.parent)
 
 
-def _place(path: Path) -> Path:
+def _storage_path(path: Path) -> Path:
     """Return the directory in which a node with data directory `path` stores its files. This is normally `path` itself.
     It is a subdirectory if that already holds the node's data, or if `path` is empty and writable but belongs to
     another user.

@@ -46,27 +46,27 @@ def limit() -> int:
     return LIMIT_MAX if soft == resource.RLIM_INFINITY else soft
 
 
-def for_store(limit: int) -> int:
+def store_limit(limit: int) -> int:
     """Return the maximum number of table and blob files that RocksDB keeps open."""
     return min(max(limit // 8 // STORE_STEP, 1) * STORE_STEP, STORE_MAX)
 
 
-def for_segments(limit: int) -> int:
+def segment_limit(limit: int) -> int:
     """Return the maximum number of segment files that stay open for reading."""
     return min(max(limit - SEGMENTS_FROM, 0) // STORE_STEP, SEGMENTS_MAX)
 
 
-def for_tunnels(limit: int) -> int:
+def tunnel_limit(limit: int) -> int:
     """Return the maximum number of connections that are relayed for other nodes. Each takes two descriptors."""
     return limit // 64
 
 
-def for_clients(limit: int, peers: int, tunnels: int = 0) -> int:
+def client_limit(limit: int, peers: int, tunnels: int = 0) -> int:
     """Return the maximum number of client connections in a cluster with `peers` other nodes."""
-    for_nodes = for_peers(peers) + 2 * tunnels
-    return max(limit - for_store(limit) - for_segments(limit) - BESIDE - ITSELF - for_nodes, CLIENTS_MIN)
+    for_nodes = peer_limit(peers) + 2 * tunnels
+    return max(limit - store_limit(limit) - segment_limit(limit) - BESIDE - ITSELF - for_nodes, CLIENTS_MIN)
 
 
-def for_peers(peers: int) -> int:
+def peer_limit(peers: int) -> int:
     """Return the maximum number of connections with `peers` other nodes and one that is about to join."""
     return (peers + 1) * EACH_PEER

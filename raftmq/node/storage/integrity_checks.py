@@ -27,7 +27,7 @@ def decode_entry(generation: Generation, row: bytes, payload: bytes | None) -> L
         raise StorageError(f"a Raft log entry on disk is corrupt (storage generation {generation}): {error}") from error
 
 
-def checked(generation: Generation, first: LogIndex | None, entries: Iterable[LogEntry]) -> Iterator[LogEntry]:
+def verify_entries(generation: Generation, first: LogIndex | None, entries: Iterable[LogEntry]) -> Iterator[LogEntry]:
     """Yield `entries`, and raise StorageError at the first one whose index is out of sequence (starting at `first`, if
     that is known) or whose running checksum does not follow from the previous entry.
 

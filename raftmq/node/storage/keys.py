@@ -59,7 +59,7 @@ def pair_key(generation: Generation, number: int) -> bytes:
     return _PAIR.pack(generation, number)
 
 
-def pair_number(key: bytes, generation: Generation) -> int:
+def decode_key_number(key: bytes, generation: Generation) -> int:
     """Return the number (a log index, an offset or a time in seconds) encoded in a RocksDB key. Raises StorageError if
     the key is malformed or belongs to another copy of replica data than `generation`."""
     if len(key) != _PAIR.size:
@@ -73,12 +73,12 @@ def pair_number(key: bytes, generation: Generation) -> int:
     return int(number)
 
 
-def number_value(number: int) -> bytes:
+def encode_number(number: int) -> bytes:
     """Encode an offset as a value of the time index (the ``times`` column family)."""
     return _ONE.pack(number)
 
 
-def value_number(value: bytes) -> int:
+def decode_number(value: bytes) -> int:
     """Decode the offset in a value of the time index. Raises StorageError."""
     if len(value) != _ONE.size:
         raise StorageError(f"a stored integer must be {_ONE.size} bytes long, but this one has {len(value)}")
@@ -98,7 +98,7 @@ def group_key(group: GroupId) -> bytes:
 
 def key_group(key: bytes) -> GroupId:
     """Return the Raft group id in a key of the ``raft`` column family. Raises StorageError."""
-    return GroupId(value_number(key))
+    return GroupId(decode_number(key))
 
 
 def state_key(generation: Generation, kind: RowKind, key: bytes) -> bytes:

@@ -10,19 +10,19 @@ from raftmq.common.ids import Generation, LogIndex, Offset
 from raftmq.core.records.log_entry import LogEntry, crc32c
 from raftmq.node.io_interfaces import BatchRow, RowKind, StateKind, StorageError
 from raftmq.node.storage.bounded_scan import bounded_scan
-from raftmq.node.storage.integrity_checks import checked, decode_entry, is_data_row
+from raftmq.node.storage.integrity_checks import decode_entry, is_data_row, verify_entries
 from raftmq.node.storage.keys import (
     TIME_BUCKET_MS,
     Family,
+    decode_key_number,
+    decode_number,
     generation_range,
     held_key,
     held_suffix,
     pair_key,
-    pair_number,
     state_key,
     state_range,
     state_suffix,
-    value_number,
 )
 from raftmq.node.storage.rocksdb_wrapper import Cursor, Database
 from raftmq.node.storage.row_codec import OffsetRow, decode_offset
@@ -36,8 +36,8 @@ _ENTRIES_PER_TURN = 64
 class StoredLogs:
     """The part of ``interfaces.Store`` that reads logs and state machine state from RocksDB, on any thread.
 
-    An iterator yields the data as of its creation, not as of its first step. The exception is ``held``, which scans a
-    compacted segment: after a long run of deleted rows it may see newer data.
+    An iterator yields the data as of its creation, not as of its first step. The exception is ``scan_compacted``, which
+    scans a compacted segment: after a long run of deleted rows it may see newer data.
     """
 
     def __init__(self, database: Database) -> None:
@@ -50,7 +50,7 @@ class StoredLogs:
         _, end = generation_range(generation)
         rows = self._database.cursor(Family.LOG, pair_key(generation, first), end)
         entries = (_entry(generation, key, row, None) for key, row in rows)
-        return self._released(rows, checked(generation, first, entries))
+        return self._release_cursor_after(rows, verify_entries(generation, first, entries))
 
     def state(
         self, generation: Generation, kind: RowKind, begin: bytes = b"", end: bytes | None = None
@@ -66,14 +66,14 @@ class StoredLogs:
     def state_values(self, generation: Generation, kind: RowKind, keys: Sequence[bytes]) -> list[bytes | None]:
         return self._database.get_all(Family.STATE, [state_key(generation, kind, key) for key in keys])
 
-    def held(self, generation: Generation, begin: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
+    def scan_compacted(self, generation: Generation, begin: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
         rows = bounded_scan(self._database, Family.HELD, held_key(generation, begin), held_key(generation, end))
         return ((held_suffix(key), value) for key, value in rows)
 
-    def held_values(self, generation: Generation, keys: Sequence[bytes]) -> list[bytes | None]:
+    def compacted_values(self, generation: Generation, keys: Sequence[bytes]) -> list[bytes | None]:
         return self._database.get_all(Family.HELD, [held_key(generation, key) for key in keys])
 
-    def _released(self, cursor: Cursor, items: Iterator[T]) -> Iterator[T]:
+    def _release_cursor_after(self, cursor: Cursor, items: Iterator[T]) -> Iterator[T]:
         """Yield from `items`, and release `cursor` at the end."""
         try:
             yield from items
@@ -89,7 +89,7 @@ class StoredLogs:
         entries: list[LogEntry] = []
         size = 0
         with self._database.scans(((Family.LOG, begin, end), (Family.PAYLOAD, begin, end))) as (rows, payloads):
-            for entry in checked(generation, first, _whole(generation, rows, payloads)):
+            for entry in verify_entries(generation, first, _entries_with_payloads(generation, rows, payloads)):
                 size += entry.size
                 if entries and size > max_bytes:
                     return entries
@@ -106,7 +106,7 @@ class StoredLogs:
         begin, (_, end) = pair_key(generation, first), generation_range(generation)
         entries: list[LogEntry] = []
         with self._database.scans(((Family.LOG, begin, end), (Family.PAYLOAD, begin, end))) as (rows, payloads):
-            for entry in checked(generation, None, _whole(generation, rows, payloads)):
+            for entry in verify_entries(generation, None, _entries_with_payloads(generation, rows, payloads)):
                 entries.append(entry)
                 if (max_bytes := max_bytes - entry.size) <= 0 or len(entries) >= max_entries:
                     break
@@ -119,7 +119,7 @@ class StoredLogs:
         if offset >= end:
             return []
         low, high = generation_range(generation)
-        first = self._holder(generation, offset)
+        first = self._base_offset_of(generation, offset)
         limits = (
             (Family.OFFSETS, pair_key(generation, offset if first is None else first), pair_key(generation, end)),
             (Family.PAYLOAD, low, high),
@@ -130,7 +130,7 @@ class StoredLogs:
         # If `first` is None and the range has a row, there are batches after `offset` but none contains it.
         with self._database.scans(limits) as (rows, payloads):
             for key, value in rows:
-                base, row = Offset(pair_number(key, generation)), decode_offset(value)
+                base, row = Offset(decode_key_number(key, generation)), decode_offset(value)
                 if base != expected:
                     missing = offset if expected is None else expected
                     raise StorageError(
@@ -145,14 +145,14 @@ class StoredLogs:
                 batches.append(_batch(base, row, _payload(payloads, pair_key(generation, row.index))))
         return batches
 
-    def _holder(self, generation: Generation, offset: Offset) -> Offset | None:
+    def _base_offset_of(self, generation: Generation, offset: Offset) -> Offset | None:
         """Return the base offset of the batch that holds `offset`, or None if no batch does."""
         low, _ = generation_range(generation)
         with self._database.scan(Family.OFFSETS, low, pair_key(generation, offset + 1), backwards=True) as cursor:
             row = cursor.next()
         if row is None:
             return None
-        base = pair_number(row[0], generation)
+        base = decode_key_number(row[0], generation)
         return Offset(base) if offset < base + decode_offset(row[1]).count else None
 
     def offset_at(self, generation: Generation, wall_ms: int) -> Offset | None:
@@ -165,17 +165,17 @@ class StoredLogs:
         until = pair_key(generation, wall_ms // TIME_BUCKET_MS + 1)
         with self._database.scan(Family.TIMES, low, until, backwards=True) as seconds:
             row = seconds.next()
-        begin = low if row is None else pair_key(generation, value_number(row[1]))
+        begin = low if row is None else pair_key(generation, decode_number(row[1]))
         with self._database.scan(Family.OFFSETS, begin, high) as rows:
             for key, value in rows:
                 if decode_offset(value).wall_ms >= wall_ms:
-                    return Offset(pair_number(key, generation))
+                    return Offset(decode_key_number(key, generation))
         return None
 
 
 def _entry(generation: Generation, key: bytes, row: bytes, payload: bytes | None) -> LogEntry:
     entry = decode_entry(generation, row, payload)
-    if (index := pair_number(key, generation)) != entry.index:
+    if (index := decode_key_number(key, generation)) != entry.index:
         raise StorageError(
             f"the database is corrupt: the key of log entry {index} holds entry {entry.index} instead (storage "
             f"generation {generation})"
@@ -183,7 +183,7 @@ def _entry(generation: Generation, key: bytes, row: bytes, payload: bytes | None
     return entry
 
 
-def _whole(generation: Generation, rows: Cursor, payloads: Cursor) -> Iterator[LogEntry]:
+def _entries_with_payloads(generation: Generation, rows: Cursor, payloads: Cursor) -> Iterator[LogEntry]:
     for key, row in rows:
         yield _entry(generation, key, row, _payload(payloads, key) if is_data_row(row) else b"")
 

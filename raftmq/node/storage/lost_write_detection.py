@@ -33,7 +33,7 @@ UNKNOWN_GROUP = GroupId(GENERATION_MAX)
 """Means that any group may have been lost, because the sync checkpoint that bounds the group ids is lost too."""
 
 
-def loss(mark: MarkerRecord, boot_count: BootCount, sequence: int) -> str | None:
+def detect_loss(mark: MarkerRecord, boot_count: BootCount, sequence: int) -> str | None:
     """Compare the database's `boot_count` and write `sequence` number with the sync checkpoint `mark`. Return a message
     if synced writes were lost, and otherwise None."""
     if mark.boot_count > boot_count:
@@ -52,7 +52,7 @@ class Suspicion:
     lost: LostTail
 
 
-def suspect(
+def mark_suspect(
     rows: Sequence[ReplicaRow], mark: MarkerRecord | None, before: LostTail | None, known_term: Term = Term(0)
 ) -> Suspicion:
     """Return the replicas' metadata flagged as possibly missing data (``suspect``), and the record that synced writes

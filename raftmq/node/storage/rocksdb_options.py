@@ -64,7 +64,7 @@ class Tuning:
         return self.data_memtable * 3 // 4
 
     @classmethod
-    def of(cls, capacity: int, memory: int = sys.maxsize) -> Tuning:
+    def for_capacity(cls, capacity: int, memory: int = sys.maxsize) -> Tuning:
         """Return the tuning for a file system of `capacity` bytes. Below 4 GiB, memtables and write-ahead logs are
         smaller, because they would otherwise take most of it and leave no space for deleting. Below 32 GiB,
         table files are smaller, so that a compaction needs less than a fortieth of the disk. With less than 2 GiB of
@@ -88,7 +88,7 @@ def database_options(tuning: Tuning, *, create: bool, whole: bool = False) -> Op
     options.create_missing_column_families(create)
     options.set_max_total_wal_size(tuning.wal_total)
     # By default no file is ever closed again, and there are some 15 to 30 for each GB. RocksDB deducts ten for itself.
-    options.set_max_open_files(file_descriptors.for_store(file_descriptors.limit()) + 10)
+    options.set_max_open_files(file_descriptors.store_limit(file_descriptors.limit()) + 10)
     # This is RocksDB's info log, not the write-ahead log.
     options.set_keep_log_file_num(4)
     options.set_max_log_file_size(8 * MIB)
@@ -139,7 +139,7 @@ def segmented_payload_options(tuning: Tuning) -> dict[str, str]:
     }
 
 
-def forced() -> CompactOptions:
+def forced_compaction_options() -> CompactOptions:
     """Return compaction options that also rewrite RocksDB's lowest level. Only then are values moved out of old blob
     files."""
     options = CompactOptions()

@@ -41,7 +41,7 @@ from raftmq.node.storage.rocksdb_options import Tuning, segmented_payload_option
 from raftmq.node.storage.row_codec import decode_identity, encode_identity
 from raftmq.node.storage.segments.tail_sizes import TailSizes
 from raftmq.node.storage.space_reserve import SpaceReserve
-from raftmq.node.storage.startup_verification import OpenedDirectory, open_disk, read_replicas, suspect_all
+from raftmq.node.storage.startup_verification import OpenedDirectory, mark_all_suspect, open_disk, read_replicas
 from raftmq.node.storage.sync_checkpoint import MarkerRecord
 from raftmq.node.storage.write_batch import BatchBuilder, Tails
 
@@ -74,7 +74,7 @@ class RocksStore(StoredLogs):
         what to do.
         """
         self._directory = DataDirectory(Path(path))
-        self.tuning = tuning or Tuning.of(capacity(self._directory.path), memory_bytes)
+        self.tuning = tuning or Tuning.for_capacity(capacity(self._directory.path), memory_bytes)
         self.reserve = SpaceReserve(self._directory.database, self.tuning.wal_total)
         """It has room for the content of all write-ahead logs, which an open has to rewrite."""
         self.parity = ParityFiles(self._directory.database)
@@ -140,7 +140,7 @@ class RocksStore(StoredLogs):
                 self._generations[group] = generation
         self._dropped += builder.dropped
         for generation, size in builder.appended.items():
-            self.tail_sizes.appended(generation, size)
+            self.tail_sizes.note_appended(generation, size)
         if builder.term > self._term:
             self._term = builder.term
         if builder.groups > self._groups:
@@ -197,8 +197,8 @@ class RocksStore(StoredLogs):
                 "the sync checkpoint (the file that records the last synced write) cannot be synced", error
             ) from error
 
-    def suspect_all(self, term: Term, boot_count: BootCount, ops: Sequence[PutNode]) -> None:
-        suspect_all(self._database, term, boot_count, {node_key(op.name): op.value for op in ops})
+    def mark_all_suspect(self, term: Term, boot_count: BootCount, ops: Sequence[PutNode]) -> None:
+        mark_all_suspect(self._database, term, boot_count, {node_key(op.name): op.value for op in ops})
 
     @property
     def unflushed_bytes(self) -> int:
@@ -215,10 +215,10 @@ class RocksStore(StoredLogs):
 
     @property
     def memory_bytes(self) -> int:
-        """The bytes in RocksDB's memtables and block caches that `give_back` would free. Raises StorageError."""
+        """The bytes in RocksDB's memtables and block caches that `free_memory` would free. Raises StorageError."""
         return self._database.unflushed_bytes + self._database.cached_bytes
 
-    def give_back(self) -> None:
+    def free_memory(self) -> None:
         """Free memory: empty RocksDB's block caches, and flush its memtables unless that would create tiny files.
         Raises StorageError, or StorageExhausted if the disk has no space."""
         self._database.empty_caches()

@@ -42,13 +42,19 @@ from raftmq.node.io_interfaces import StorageError, StorageExhausted, StorageRep
 from raftmq.node.storage.keys import Family
 from raftmq.node.storage.parity.files import ParityFiles
 from raftmq.node.storage.resource_exhaustion import check_room, is_io_error, is_shortage, storage_error
-from raftmq.node.storage.rocksdb_options import Tuning, database_options, family_options, forced, write_options
+from raftmq.node.storage.rocksdb_options import (
+    Tuning,
+    database_options,
+    family_options,
+    forced_compaction_options,
+    write_options,
+)
 from raftmq.node.storage.write_throttling import Pace
 
 _OF_THE_BINDING = "rocksdict-config.json"
 
 
-def linked(database: Path) -> TemporaryDirectory[str]:
+def linked_copy(database: Path) -> TemporaryDirectory[str]:
     """Return a temporary directory with links to the files of `database`, for reading it without modifying it. The
     binding writes a file of its own into every directory that it opens, even read-only.
 
@@ -260,7 +266,7 @@ class Database:
         self._cache_bytes = tuning.block_cache
         self._inline_bytes_max = tuning.data_memtable
         self._caches = {family: Cache(self._cache_bytes) for family in Family}
-        self._links = linked(path) if read_only else None
+        self._links = linked_copy(path) if read_only else None
         self.repaired_copies: list[str] = []
         """The names of the damaged files that are read from repaired copies."""
         try:
@@ -345,10 +351,10 @@ class Database:
             self._rocks.write(batch.raw, None if wait else self._write_options)
         except Exception as error:
             if "Write stall" in str(error):
-                self._pace.refused(size)
+                self._pace.note_rejected(size)
                 raise StorageStalled(str(error), self._pace.wait_s() or STALL_PAUSE_S) from error
             raise self.fail("a write failed", error) from error
-        self._pace.taken(size)
+        self._pace.note_accepted(size)
 
     def sync(self) -> None:
         """Make every write durable; other threads run meanwhile. Raises StorageError.
@@ -368,7 +374,7 @@ class Database:
         try:
             self._tables[family].set_options(options)
         except Exception as error:
-            raise self._unfinished(f"the options of column family {family} cannot be changed", error) from error
+            raise self._background_failure(f"the options of column family {family} cannot be changed", error) from error
 
     def flush(self, family: Family) -> None:
         """Move a column family's data from the write-ahead log to table files, durably. Raises StorageError, or
@@ -378,7 +384,7 @@ class Database:
         try:
             self._tables[family].flush()
         except Exception as error:
-            raise self._unfinished(f"a flush of column family {family} failed", error) from error
+            raise self._background_failure(f"a flush of column family {family} failed", error) from error
 
     def compact(self, family: Family, begin: bytes | None = None, end: bytes | None = None) -> None:
         """Rewrite a column family's files without the deleted keys. Other threads keep running. Raises the same errors
@@ -415,7 +421,7 @@ class Database:
         with self._compaction(family) as table:
             table.set_options(during)
             try:
-                table.compact_range(None, None, forced())
+                table.compact_range(None, None, forced_compaction_options())
             finally:
                 table.set_options(after)
 
@@ -426,7 +432,7 @@ class Database:
             try:
                 yield self._tables[family]
             except Exception as error:
-                raise self._unfinished(f"a compaction of column family {family} failed", error) from error
+                raise self._background_failure(f"a compaction of column family {family} failed", error) from error
 
     def file_bytes(self, family: Family) -> int:
         """Return the size of a column family's table and blob files."""
@@ -464,7 +470,7 @@ class Database:
         """Return RocksDB's write rate limit in bytes per second, or 0 if it is not throttling."""
         return self._tables[Family.NODE].property_int_value("rocksdb.actual-delayed-write-rate") or 0
 
-    def _unfinished(self, what: str, error: Exception) -> StorageError | StorageExhausted:
+    def _background_failure(self, what: str, error: Exception) -> StorageError | StorageExhausted:
         """Return the error for a failed flush or compaction, and mark the database as failed unless a resource such as
         disk space ran out.
 
@@ -525,7 +531,7 @@ class Database:
         Each cursor is a snapshot of its own family only, so they are recreated until no write has come in between.
         """
         with self._gate:
-            cursors = self._made_at_once(ranges)
+            cursors = self._consistent_cursors(ranges)
         try:
             yield cursors
         finally:
@@ -538,7 +544,7 @@ class Database:
             cursor.drop()
             self._cursors.discard(cursor)
 
-    def _made_at_once(self, ranges: Sequence[Range]) -> list[Cursor]:
+    def _consistent_cursors(self, ranges: Sequence[Range]) -> list[Cursor]:
         while True:
             before = self.sequence
             cursors = [self._cursor(*limits) for limits in ranges]
@@ -586,9 +592,9 @@ class Database:
                 for family in Family:
                     self.flush(family)
         finally:
-            self._let_go()
+            self._release_handles()
 
-    def _let_go(self) -> None:
+    def _release_handles(self) -> None:
         """Release all handles. The column family objects are dropped, not closed, because closing one flushes it."""
         with self._gate:
             self._closed = True

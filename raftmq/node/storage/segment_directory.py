@@ -34,11 +34,11 @@ def check_segment_directory(path: Path, catalog: Catalog, rows: Iterable[Replica
     if not listed:
         return
     if path.exists() and not os.access(path, os.R_OK | os.W_OK | os.X_OK):
-        raise _not_permitted(path)
+        raise _permission_error(path)
     names = set(DirectoryFiles(path).names())
     for name in sorted(listed & names):
         if not os.access(path / name, os.R_OK | os.W_OK):
-            raise _not_permitted(path / name)
+            raise _permission_error(path / name)
     if listed <= names and REFETCH in names:
         (path / REFETCH).unlink()  # It must not excuse a later accident.
     if listed.isdisjoint(names) and REFETCH not in names and not (has_lost_writes and path.exists()):
@@ -50,7 +50,7 @@ def check_segment_directory(path: Path, catalog: Catalog, rows: Iterable[Replica
         )
 
 
-def _not_permitted(path: Path) -> StorageRefused:
+def _permission_error(path: Path) -> StorageRefused:
     return StorageRefused(
         f"this user may not read and write {path}, which belongs to user {path.lstat().st_uid}. Nothing was changed. "
         "Give the data directory and everything in it to the user that runs raftmq (chown -R)"

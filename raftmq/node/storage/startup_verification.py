@@ -8,7 +8,7 @@ directory.
 Every open raises the boot count in the identity row, and flushes that row out of the write-ahead log, so that losing
 the log cannot lose the identity. lost_write_detection.py handles a disk that has lost synced writes.
 
-``found`` prepares an empty directory with a given store id. Otherwise the first open picks a random one.
+``begin_initialization`` prepares an empty directory with a given store id. Otherwise the first open picks a random one.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from raftmq.node.io_interfaces import ReplicaRow, StorageError, StorageRefused
 from raftmq.node.storage.data_directory import DataDirectory
 from raftmq.node.storage.keys import IDENTITY_KEY, Family, group_key, key_group
 from raftmq.node.storage.log_reader import StoredLogs
-from raftmq.node.storage.lost_write_detection import first_mark, loss, next_boot, suspect
+from raftmq.node.storage.lost_write_detection import detect_loss, first_mark, mark_suspect, next_boot
 from raftmq.node.storage.parity.files import ParityFiles
 from raftmq.node.storage.resource_exhaustion import is_io_error
 from raftmq.node.storage.rocksdb_options import Tuning, segmented_payload_options
@@ -60,7 +60,7 @@ class OpenedDirectory:
 
 
 @frozen
-class _Found:
+class _CheckpointContent:
     """The content of the sync checkpoint file at open. If ``mark`` is None, ``problem`` says why it is lost."""
 
     store_id: StoreId
@@ -112,15 +112,15 @@ def read_replicas(database: Database) -> list[ReplicaRow]:
     return rows
 
 
-def _find(directory: DataDirectory) -> _Found:
+def _find(directory: DataDirectory) -> _CheckpointContent:
     if not directory.has_marker and not directory.has_database:
         store_id = StoreId(secrets.randbits(63) or 1)
         Marker(directory.marker, store_id, FOUNDING).close()
-        return _Found(store_id, FOUNDING)
+        return _CheckpointContent(store_id, FOUNDING)
     try:
-        marker = _Found(*read_marker(directory.marker))
+        marker = _CheckpointContent(*read_marker(directory.marker))
     except MarkerLost as problem:
-        marker = _Found(StoreId(0), None, str(problem))
+        marker = _CheckpointContent(StoreId(0), None, str(problem))
     if marker.mark != FOUNDING and not directory.has_database:
         raise StorageRefused(
             f"{directory.path} has a sync checkpoint (the file that records the last synced write) but no database. "
@@ -129,7 +129,7 @@ def _find(directory: DataDirectory) -> _Found:
     return marker
 
 
-def _identify(database: Database, directory: DataDirectory, node: NodeId, marker: _Found) -> DiskIdentity:
+def _identify(database: Database, directory: DataDirectory, node: NodeId, marker: _CheckpointContent) -> DiskIdentity:
     """Return the disk's stored identity as the last open left it. On the first open its boot count is 0."""
     value = database.get(Family.NODE, IDENTITY_KEY)
     if value is None:
@@ -165,14 +165,14 @@ def _read_raft_state(database: Database, directory: DataDirectory, disk: DiskIde
         ) from error
 
 
-def suspect_all(database: Database, term: Term, boot_count: BootCount, rows: dict[bytes, bytes]) -> None:
-    """Mark every replica as possibly having lost writes (``interfaces.Store.suspect_all``), and write the key-value
-    pairs `rows` to the ``node`` column family.
+def mark_all_suspect(database: Database, term: Term, boot_count: BootCount, rows: dict[bytes, bytes]) -> None:
+    """Mark every replica as possibly having lost writes (``interfaces.Store.mark_all_suspect``), and write the
+    key-value pairs `rows` to the ``node`` column family.
     """
     value = database.get(Family.NODE, IDENTITY_KEY)
     assert value is not None, "an open database knows whose it is"
     before = decode_identity(value)
-    suspicion = suspect(read_replicas(database), None, before.lost, term)
+    suspicion = mark_suspect(read_replicas(database), None, before.lost, term)
     disk = replace(before, boot_count=BootCount(max(boot_count, before.boot_count)), lost=suspicion.lost)
     _write(database, suspicion.rows, {**rows, IDENTITY_KEY: encode_identity(disk)})
 
@@ -188,21 +188,23 @@ def _write(database: Database, replicas: Iterable[ReplicaRow], node: dict[bytes,
     database.sync()
 
 
-def _boot(database: Database, directory: DataDirectory, before: DiskIdentity, marker: _Found) -> OpenedDirectory:
+def _boot(
+    database: Database, directory: DataDirectory, before: DiskIdentity, marker: _CheckpointContent
+) -> OpenedDirectory:
     mark = marker.mark
     problem = marker.problem
     if mark is not None and marker.store_id != before.store_id:
         mark = None
         problem = "the sync checkpoint belongs to another disk"
     if mark is not None:
-        problem = loss(mark, before.boot_count, database.sequence)
+        problem = detect_loss(mark, before.boot_count, database.sequence)
     rows = _read_raft_state(database, directory, before)
     catalog = Catalog(StoredLogs(database))
     check_segment_directory(directory.segments, catalog, rows, has_lost_writes=problem is not None)
     disk = replace(before, boot_count=next_boot(mark, before.boot_count))
     raised = tuple[ReplicaRow, ...]()
     if problem is not None:
-        suspicion = suspect(rows, mark, before.lost)
+        suspicion = mark_suspect(rows, mark, before.lost)
         disk = replace(disk, lost=suspicion.lost)
         raised = suspicion.rows
     _write(database, raised, {IDENTITY_KEY: encode_identity(disk)})
@@ -211,7 +213,7 @@ def _boot(database: Database, directory: DataDirectory, before: DiskIdentity, ma
     return OpenedDirectory(database, Marker(directory.marker, disk.store_id, mark), disk, problem)
 
 
-def found(path: Path, store_id: StoreId) -> None:
+def begin_initialization(path: Path, store_id: StoreId) -> None:
     """Begin to initialise a new data directory at `path` with a given disk id, `store_id`. The next open completes the
     initialisation.
 

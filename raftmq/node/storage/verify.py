@@ -28,12 +28,12 @@ from raftmq.node.storage.keys import (
     IDENTITY_KEY,
     REPLICA_FAMILIES,
     Family,
+    decode_number,
     generation_range,
     key_group,
-    value_number,
 )
 from raftmq.node.storage.log_reader import StoredLogs
-from raftmq.node.storage.lost_write_detection import loss
+from raftmq.node.storage.lost_write_detection import detect_loss
 from raftmq.node.storage.rocksdb_options import Tuning
 from raftmq.node.storage.rocksdb_wrapper import Database
 from raftmq.node.storage.row_codec import DiskIdentity, UnknownFormat, decode_identity, decode_replica
@@ -73,7 +73,7 @@ class Report:
     def is_sound(self) -> bool:
         return all(finding.severity is Severity.NOTE for finding in self.findings)
 
-    def error(self, place: str, text: str) -> None:
+    def add_error(self, place: str, text: str) -> None:
         self.findings.append(Finding(Severity.ERROR, place, text))
 
     def note(self, place: str, text: str) -> None:
@@ -109,10 +109,12 @@ def _check(directory: DataDirectory, report: Report) -> None:
     try:
         database = Database(directory.database, Tuning(), create=False, read_only=True, repair_copies=True)
     except StorageError as error:
-        report.error("database", str(error))
+        report.add_error("database", str(error))
         return
     for name in database.repaired_copies:
-        report.error("database", f"{name} is damaged, but the node can repair it: start it with this data directory")
+        report.add_error(
+            "database", f"{name} is damaged, but the node can repair it: start it with this data directory"
+        )
     try:
         report.identity = _identity(database, report)
         _check_marker(directory, database, report)
@@ -126,13 +128,13 @@ def _identity(database: Database, report: Report) -> DiskIdentity | None:
     try:
         value = database.get(Family.NODE, IDENTITY_KEY)
         if value is None:
-            report.error("node", "the database has no node identity: the identity row is missing")
+            report.add_error("node", "the database has no node identity: the identity row is missing")
             return None
         return decode_identity(value)
     except UnknownFormat:
         raise
     except StorageError as error:
-        report.error("node", str(error))
+        report.add_error("node", str(error))
         return None
 
 
@@ -140,7 +142,7 @@ def _check_marker(directory: DataDirectory, database: Database, report: Report) 
     try:
         store_id, mark = read_marker(directory.marker)
     except MarkerLost as problem:
-        report.error("marker", f"{problem}: cannot check whether synced writes are missing")
+        report.add_error("marker", f"{problem}: cannot check whether synced writes are missing")
         return
     content = directory.marker.read_bytes()
     for number, at in enumerate((0, SLOT_BYTES), start=1):
@@ -152,11 +154,11 @@ def _check_marker(directory: DataDirectory, database: Database, report: Report) 
     if identity is None:
         return
     if store_id != identity.store_id:
-        report.error(
+        report.add_error(
             "marker", f"it belongs to store {store_id:x}, but the database belongs to store {identity.store_id:x}"
         )
-    elif lost := loss(mark, identity.boot_count, database.sequence):
-        report.error("database", f"synced writes are missing: {lost}")
+    elif lost := detect_loss(mark, identity.boot_count, database.sequence):
+        report.add_error("database", f"synced writes are missing: {lost}")
 
 
 def _check_end(directory: DataDirectory, report: Report, *, is_damaged: bool) -> None:
@@ -182,7 +184,9 @@ def _check_replicas(database: Database, files: Files, report: Report) -> None:
         place = f"group {row.group}"
         if row.damaged is not None:
             generations.add(row.damaged)
-            report.error(place, f"it was found damaged, and has not caught up yet. {_set_aside(database, logs, row)}")
+            report.add_error(
+                place, f"it was found damaged, and has not caught up yet. {_set_aside(database, logs, row)}"
+            )
         if row.installing is not None:
             generations.add(row.installing)
             report.note(
@@ -191,7 +195,7 @@ def _check_replicas(database: Database, files: Files, report: Report) -> None:
         checked = check_replica(database, logs, row)
         report.replicas.append(checked)
         for text in checked.problems:
-            report.error(place, text)
+            report.add_error(place, text)
         for text in checked.notes:
             report.note(place, text)
     left: dict[int, list[str]] = {}
@@ -201,12 +205,12 @@ def _check_replicas(database: Database, files: Files, report: Report) -> None:
                 if generation not in generations:
                     left.setdefault(generation, []).append(family.value)
         except StorageError as error:
-            report.error("database", f"{family.value}: {error}")
+            report.add_error("database", f"{family.value}: {error}")
     for generation, families in sorted(left.items()):
         report.note(
             "database", f"generation {generation} belongs to no replica: leftover data in {', '.join(families)}"
         )
-    if orphans := logs.catalog.unlisted(files.names()):
+    if orphans := logs.catalog.unlisted_files(files.names()):
         report.note("database", f"{len(orphans)} segment files belong to no log: the next start removes them")
 
 
@@ -230,7 +234,7 @@ def _rows(database: Database, report: Report) -> Iterator[ReplicaRow]:
         with database.scan(Family.RAFT, b"", b"\xff" * 9) as cursor:
             stored = list(cursor)
     except StorageError as error:
-        report.error("database", f"the replicas' metadata cannot be read: {error}")
+        report.add_error("database", f"the replicas' metadata cannot be read: {error}")
         return
     for key, value in stored:
         group: GroupId | str = key.hex()
@@ -242,7 +246,7 @@ def _rows(database: Database, report: Report) -> Iterator[ReplicaRow]:
         except UnknownFormat:
             raise
         except StorageError as error:
-            report.error(f"group {group}", str(error))
+            report.add_error(f"group {group}", str(error))
         else:
             yield row
 
@@ -253,6 +257,6 @@ def _generations(database: Database, family: Family) -> Iterator[int]:
     end = generation_range(Generation(GENERATION_MAX))[1]
     with database.scan(family, begin, end) as cursor:
         while (row := cursor.next()) is not None:
-            generation = Generation(value_number(row[0][:8]))
+            generation = Generation(decode_number(row[0][:8]))
             yield generation
             cursor.seek(generation_range(generation)[1])

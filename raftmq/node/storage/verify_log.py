@@ -26,7 +26,14 @@ from raftmq.core.records.raft_membership_codec import decode_membership
 from raftmq.core.records.state_machine import CorruptState, PoisonEntry
 from raftmq.core.state_machine_factory import machine_of
 from raftmq.node.io_interfaces import Anchor, ReplicaRow, StateKind, StorageError
-from raftmq.node.storage.keys import TIME_BUCKET_MS, Family, generation_range, pair_key, pair_number, value_number
+from raftmq.node.storage.keys import (
+    TIME_BUCKET_MS,
+    Family,
+    decode_key_number,
+    decode_number,
+    generation_range,
+    pair_key,
+)
 from raftmq.node.storage.log_reader import StoredLogs
 from raftmq.node.storage.rocksdb_wrapper import Cursor, Database
 from raftmq.node.storage.row_codec import encode_offset
@@ -56,7 +63,7 @@ class LogReport:
     dropped: int = 0
     """The number of problems that were not reported because of PROBLEMS_MAX."""
 
-    def problem(self, text: str) -> None:
+    def add_problem(self, text: str) -> None:
         if len(self.problems) < PROBLEMS_MAX:
             self.problems.append(text)
         else:
@@ -72,17 +79,17 @@ def check_replica(database: Database, logs: SegmentedLogs, row: ReplicaRow) -> L
     try:
         check.log(logs)
     except StorageError as error:
-        report.problem(str(error))
+        report.add_problem(str(error))
     try:
         check.state()
     except StorageError as error:
-        report.problem(str(error))
+        report.add_problem(str(error))
     try:
-        if note := check_segment(StoredLogs(database), row.generation, row.anchor.offset, report.problem):
+        if note := check_segment(StoredLogs(database), row.generation, row.anchor.offset, report.add_problem):
             report.notes.append(note)
     except StorageError as error:
-        report.problem(str(error))
-    check.row()
+        report.add_problem(str(error))
+    check.check_row()
     if row.suspect:
         report.notes.append("suspect: it has lost synced writes, and does not vote until it has caught up")
     if report.dropped:
@@ -141,7 +148,7 @@ class _Check:
 
     # -- the log -----------------------------------------------------------------------------------------------------
 
-    def _files(self, logs: SegmentedLogs) -> bytes | None:
+    def _check_files(self, logs: SegmentedLogs) -> bytes | None:
         """Check the entries in segment files, and return the running checksum after them if it is known."""
         generation = self._row.generation
         report = self._report
@@ -151,14 +158,14 @@ class _Check:
             try:
                 while index < segment.next_index:
                     for entry in logs.reader.entries(generation, (segment,), index, segment.next_index - 1, READ_BYTES):
-                        self._entry(index, entry.row, chain)
+                        self._check_entry(index, entry.row, chain)
                         index = index + 1
                         chain = entry.chain
                         report.payload_bytes += len(entry.payload)
                         if entry.kind is EntryKind.DATA:
                             self._check_batch_header(entry)
             except StorageError as error:
-                report.problem(f"entries {index} to {segment.next_index - 1}: {error}")
+                report.add_problem(f"entries {index} to {segment.next_index - 1}: {error}")
                 report.next_index = LogIndex(segment.next_index)
                 chain = None
                 self._replays = False
@@ -171,7 +178,7 @@ class _Check:
         """
         generation = self._row.generation
         report = self._report
-        chain = self._files(logs)
+        chain = self._check_files(logs)
         low, high = generation_range(generation)
         families = (Family.LOG, Family.PAYLOAD, Family.OFFSETS, Family.TIMES)
         with self._database.scans([(family, low, high) for family in families]) as cursors:
@@ -179,7 +186,7 @@ class _Check:
             offsets = _CompanionRows(cursors[2], self._surplus("row of the offset index", "offset"))
             times = _CompanionRows(cursors[3], self._surplus_second)
             for key, value in cursors[0]:
-                entry = self._entry(pair_number(key, generation), value, chain)
+                entry = self._check_entry(decode_key_number(key, generation), value, chain)
                 chain = None if entry is None else entry.chain
                 if entry is not None and entry.kind is EntryKind.DATA:
                     self._check_records(entry, payloads.take(key), offsets, times)
@@ -192,7 +199,7 @@ class _Check:
             return
         report.next_index, report.next_offset = LogIndex(self._last.index + 1), self._last.next_offset
 
-    def _entry(self, index: int, value: bytes, chain: bytes | None) -> LogEntry | None:
+    def _check_entry(self, index: int, value: bytes, chain: bytes | None) -> LogEntry | None:
         """Verify and return one stored log entry, or return None if it is unreadable. `chain` is the log's running
         checksum at the previous entry, or None if that is unknown."""
         report = self._report
@@ -200,18 +207,18 @@ class _Check:
         expected = report.next_index
         report.next_index = LogIndex(index + 1)
         if index != expected:
-            report.problem(f"the log holds entry {index} where {expected} should be")
+            report.add_problem(f"the log holds entry {index} where {expected} should be")
             chain = None
         try:
             entry = decode(value, None)
         except CorruptEntry as error:
-            report.problem(f"entry {index}: {error}")
+            report.add_problem(f"entry {index}: {error}")
             self._replays = False
             return None
         if entry.index != index:
-            report.problem(f"the key of entry {index} holds entry {entry.index}")
+            report.add_problem(f"the key of entry {index} holds entry {entry.index}")
         if chain is not None and not chain_follows(chain, entry):
-            report.problem(f"the running checksum of the log does not match at entry {index}")
+            report.add_problem(f"the running checksum of the log does not match at entry {index}")
         if chain is not None:
             self._check_order(entry, last)
         self._last = entry
@@ -233,13 +240,15 @@ class _Check:
             before = (last.term, last.next_offset, last.log_tick, last.wall_ms)
         term, offset, log_tick, wall_ms = before
         if entry.term < term:
-            self._report.problem(f"entry {entry.index} has term {entry.term}, but the previous entry has term {term}")
+            self._report.add_problem(
+                f"entry {entry.index} has term {entry.term}, but the previous entry has term {term}"
+            )
         if entry.base_offset != offset:
-            self._report.problem(f"entry {entry.index} begins at offset {entry.base_offset}, not at {offset}")
+            self._report.add_problem(f"entry {entry.index} begins at offset {entry.base_offset}, not at {offset}")
         if entry.log_tick < log_tick or entry.wall_ms < wall_ms:
-            self._report.problem(f"entry {entry.index} has an earlier timestamp than the previous entry")
+            self._report.add_problem(f"entry {entry.index} has an earlier timestamp than the previous entry")
         if (entry.count > 0) != (entry.kind is EntryKind.DATA):
-            self._report.problem(f"entry {entry.index} is a {entry.kind.name} with {entry.count} records")
+            self._report.add_problem(f"entry {entry.index} is a {entry.kind.name} with {entry.count} records")
 
     def _check_records(
         self, entry: LogEntry, payload: bytes | None, offsets: _CompanionRows, times: _CompanionRows
@@ -247,18 +256,18 @@ class _Check:
         report = self._report
         index = entry.index
         if payload is None:
-            report.problem(f"entry {index}: its payload is missing")
+            report.add_problem(f"entry {index}: its payload is missing")
         else:
             report.payload_bytes += len(payload)
             if len(payload) != entry.stored_bytes - len(entry.row) or crc32c(payload) != entry.payload_crc:
-                report.problem(f"entry {index}: its payload fails its checksum")
+                report.add_problem(f"entry {index}: its payload fails its checksum")
                 payload = None
         self._check_batch_header(entry)
         stored = offsets.take(pair_key(self._row.generation, entry.base_offset))
         if stored is None:
-            report.problem(f"offset {entry.base_offset} is missing from the offset index")
+            report.add_problem(f"offset {entry.base_offset} is missing from the offset index")
         elif payload is not None and stored != encode_offset(replace(entry, payload=payload)):
-            report.problem(f"the offset index and the log disagree about offset {entry.base_offset}")
+            report.add_problem(f"the offset index and the log disagree about offset {entry.base_offset}")
         self._check_second(entry, times)
 
     def _check_batch_header(self, entry: LogEntry) -> None:
@@ -267,10 +276,10 @@ class _Check:
         try:
             header = types_pb2.BatchHeader.FromString(entry.inline)
         except DecodeError:
-            report.problem(f"entry {index}: its batch header cannot be read")
+            report.add_problem(f"entry {index}: its batch header cannot be read")
         else:
             if header.crc32c != entry.payload_crc or not fits_entry(header, entry.version, entry.count):
-                report.problem(f"entry {index}: its batch header belongs to another batch")
+                report.add_problem(f"entry {index}: its batch header belongs to another batch")
 
     def _check_second(self, entry: LogEntry, times: _CompanionRows) -> None:
         """Check that the time index has the right first offset for the second in which `entry` was appended.
@@ -285,24 +294,24 @@ class _Check:
         stored = times.take(pair_key(self._row.generation, second))
         if stored is None:
             if not (is_first and self._tail_start[0] > 1):
-                self._report.problem(f"the time index lacks second {second}")
-        elif value_number(stored) != entry.base_offset and not (
-            is_first and value_number(stored) < entry.base_offset and self._tail_start[0] > 1
+                self._report.add_problem(f"the time index lacks second {second}")
+        elif decode_number(stored) != entry.base_offset and not (
+            is_first and decode_number(stored) < entry.base_offset and self._tail_start[0] > 1
         ):
-            self._report.problem(f"the time index has offset {value_number(stored)} for second {second}")
+            self._report.add_problem(f"the time index has offset {decode_number(stored)} for second {second}")
 
     def _surplus(self, what: str, of: str) -> Callable[[bytes, bytes], None]:
         def report(key: bytes, _value: bytes) -> None:
-            self._report.problem(
-                f"there is a {what} for {of} {pair_number(key, self._row.generation)}, which the log lacks"
+            self._report.add_problem(
+                f"there is a {what} for {of} {decode_key_number(key, self._row.generation)}, which the log lacks"
             )
 
         return report
 
     def _surplus_second(self, key: bytes, value: bytes) -> None:
-        if value_number(value) >= self._tail_start[1]:
-            self._report.problem(
-                f"the time index has second {pair_number(key, self._row.generation)}, but the log does not"
+        if decode_number(value) >= self._tail_start[1]:
+            self._report.add_problem(
+                f"the time index has second {decode_key_number(key, self._row.generation)}, but the log does not"
             )
 
     # -- derived state -----------------------------------------------------------------------------------------------
@@ -313,19 +322,19 @@ class _Check:
         last = self._last
         end = self._row.raft_start - 1 if last is None else last.index
         if self._applied > end:
-            report.problem(f"derived state is at log index {self._applied}, but the log ends at {end}")
+            report.add_problem(f"derived state is at log index {self._applied}, but the log ends at {end}")
         if not self._stored:
             if self._row.group == CONTROLLER_GROUP and self._row.raft_start > 1:
-                report.problem(f"there is no derived state, and the log begins at entry {self._row.raft_start}")
+                report.add_problem(f"there is no derived state, and the log begins at entry {self._row.raft_start}")
             return
         machine = machine_of(self._row.group, self._row.kind)
         try:
             machine.restore([(kind, key, value) for (kind, key), value in self._stored.items()])
         except CorruptState as error:
-            report.problem(f"derived state cannot be read: {error}")
+            report.add_problem(f"derived state cannot be read: {error}")
             return
         if self._at_applied is not None and machine.next_offset != self._at_applied.next_offset:
-            report.problem(
+            report.add_problem(
                 f"derived state is at offset {machine.next_offset}, but the log gives {self._at_applied.next_offset}"
             )
         replayed = self._replayed_rows
@@ -333,7 +342,7 @@ class _Check:
             report.notes.append("producers' state was not compared: the log no longer goes back to its first entry")
         if replayed is not None and replayed != self._stored:
             kind, key = min(key for key, _ in replayed.items() ^ self._stored.items())
-            report.problem(f"derived state differs from a replay of the log: {kind.name.lower()} {key.hex()}")
+            report.add_problem(f"derived state differs from a replay of the log: {kind.name.lower()} {key.hex()}")
 
     def _replay(self, entry: LogEntry) -> None:
         until = max(self._applied, self._row.commit_index) if self._row.group == CONTROLLER_GROUP else self._applied
@@ -343,7 +352,7 @@ class _Check:
             self._machine.apply(entry)
         except (PoisonEntry, AssertionError) as error:
             self._replays = False
-            self._report.problem(f"the log cannot be replayed: {error}")
+            self._report.add_problem(f"the log cannot be replayed: {error}")
             return
         if entry.index == self._applied:
             rows = self._machine.take_rows()
@@ -355,7 +364,7 @@ class _Check:
         try:
             return {(kind, key): value for kind in StateKind for key, value in logs.state(generation, kind)}
         except StorageError as error:
-            self._report.problem(f"derived state: {error}")
+            self._report.add_problem(f"derived state: {error}")
             return {}
 
     def _applied_index(self) -> LogIndex:
@@ -379,11 +388,11 @@ class _Check:
         except CorruptEntry:
             same = False
         if not same:
-            self._report.problem(
+            self._report.add_problem(
                 f"the replica's metadata and its log differ on the Raft configuration in entry {entry.index}"
             )
 
-    def row(self) -> None:
+    def check_row(self) -> None:
         """Check the replica's stored term, commit index and configurations against its log."""
         row = self._row
         report = self._report
@@ -391,12 +400,14 @@ class _Check:
         if last is None:
             return
         if row.hard_state.term < last.term:
-            report.problem(f"the replica's term is {row.hard_state.term}, but its log has entries of term {last.term}")
+            report.add_problem(
+                f"the replica's term is {row.hard_state.term}, but its log has entries of term {last.term}"
+            )
         if row.commit_index > last.index:
-            report.problem(f"entries up to {row.commit_index} were committed, but the log ends at {last.index}")
+            report.add_problem(f"entries up to {row.commit_index} were committed, but the log ends at {last.index}")
         for index in self._memberships:
             if index > last.index:
-                report.problem(
+                report.add_problem(
                     f"the replica's metadata has a Raft configuration from entry {index}, "
                     f"but the log ends at {last.index}"
                 )

@@ -41,9 +41,9 @@ def check_segment(logs: StoredLogs, generation: Generation, log_begins: Offset, 
 
     `log_begins` is the first offset in the replica's log. Raises StorageError if reading cannot continue.
     """
-    (encoded_row,) = logs.held_values(generation, [ROW])
+    (encoded_row,) = logs.compacted_values(generation, [ROW])
     if encoded_row is None:
-        if next(logs.held(generation, b"", b"\xff"), None) is not None:
+        if next(logs.scan_compacted(generation, b"", b"\xff"), None) is not None:
             problem("the compacted segment has data, but its summary is missing")
         return ""
     try:
@@ -53,7 +53,7 @@ def check_segment(logs: StoredLogs, generation: Generation, log_begins: Offset, 
         return ""
     if row.before < log_begins:
         problem(f"the compacted segment ends at offset {row.before}, but the log begins at {log_begins}")
-    _Check(logs, generation, row, problem).records()
+    _Check(logs, generation, row, problem).check_records()
     return f"compacted: {row.records:,} records are left of those before offset {row.before:,}"
 
 
@@ -67,14 +67,14 @@ class _Check:
         self._problem = problem
         self._keys = self._deletions = 0
 
-    def records(self) -> None:
+    def check_records(self) -> None:
         row = self._row
         actual_row = SegmentRow(self._row.before, self._row.deletions_before, self._row.log_start)
-        for key, value in self._logs.held(self._generation, RECORD, KEY):
+        for key, value in self._logs.scan_compacted(self._generation, RECORD, KEY):
             try:
                 offset, kept = key_offset(key), decode_kept(value)
                 digest = hash_of_record(offset, value)
-                actual_row = actual_row.changed(kept.count, len(value), int.from_bytes(digest, "big"))
+                actual_row = actual_row.with_changes(kept.count, len(value), int.from_bytes(digest, "big"))
                 if not row.log_start <= offset < row.before:
                     self._problem(f"the compacted segment has a record at offset {offset}, outside its offset range")
                 if not isinstance(kept.content, WholeBatch):
@@ -94,7 +94,7 @@ class _Check:
             return
         key = hash_of_key(record.key)
         is_deletion = not record.HasField("value")
-        by_key, by_offset = self._logs.held_values(self._generation, [KEY + key, deletion_key(offset)])
+        by_key, by_offset = self._logs.compacted_values(self._generation, [KEY + key, deletion_key(offset)])
         if by_key != encode_indexed(offset, size, is_deletion, digest):
             self._problem(
                 f"the compacted segment does not index the record at offset {offset} as the latest of its key"
@@ -107,6 +107,6 @@ class _Check:
             self._deletions += is_deletion
 
     def _expect(self, begin: bytes, end: bytes, count: int, what: str) -> None:
-        actual_count = sum(1 for _ in self._logs.held(self._generation, begin, end))
+        actual_count = sum(1 for _ in self._logs.scan_compacted(self._generation, begin, end))
         if actual_count != count:
             self._problem(f"the compacted segment's index has {actual_count} {what}, but its records have {count}")

@@ -31,16 +31,16 @@ from raftmq.node.storage.keys import (
     REPLICA_FAMILIES,
     TIME_BUCKET_MS,
     Family,
+    decode_key_number,
+    decode_number,
+    encode_number,
     generation_range,
     group_key,
     held_key,
     node_key,
-    number_value,
     pair_key,
-    pair_number,
     state_key,
     state_range,
-    value_number,
 )
 from raftmq.node.storage.rocksdb_wrapper import Batch, Database
 from raftmq.node.storage.row_codec import encode_offset, encode_replica
@@ -62,7 +62,7 @@ class LogChange:
             assert first == last + 1, f"entry {first} cannot follow entry {last}"
         self.entries += entries
 
-    def cut(self, op: TruncateFrom) -> None:
+    def cut_entries(self, op: TruncateFrom) -> None:
         while self.entries and self.entries[-1].index >= op.index:
             self.entries.pop()
         if not self.entries and (self.truncate is None or op.index < self.truncate.index):
@@ -83,20 +83,20 @@ class Tails:
 
     def __init__(self, database: Database) -> None:
         self._database = database
-        self._known: dict[Generation, Tail] = {}
+        self._by_generation: dict[Generation, Tail] = {}
 
     def get(self, generation: Generation) -> Tail:
-        if (tail := self._known.get(generation)) is None:
-            tail = self._known[generation] = self._read(generation)
+        if (tail := self._by_generation.get(generation)) is None:
+            tail = self._by_generation[generation] = self._read(generation)
         return tail
 
     def update(self, tails: dict[Generation, Tail | None]) -> None:
         """Record the new ends after a write. None means that the log was dropped."""
         for generation, tail in tails.items():
             if tail is None:
-                self._known.pop(generation, None)
+                self._by_generation.pop(generation, None)
             else:
-                self._known[generation] = tail
+                self._by_generation[generation] = tail
 
     def newest_before(self, generation: Generation, offset: Offset) -> tuple[int, int | None]:
         """Split the time index, which maps each second to its first offset, at `offset`. Return the last second that
@@ -104,8 +104,8 @@ class Tails:
         first: int | None = None
         with self._database.scan(Family.TIMES, *generation_range(generation), backwards=True) as cursor:
             for key, value in cursor:
-                bucket = pair_number(key, generation)
-                if value_number(value) < offset:
+                bucket = decode_key_number(key, generation)
+                if decode_number(value) < offset:
                     return bucket, first
                 first = bucket
         return -1, first
@@ -113,10 +113,10 @@ class Tails:
     def _read(self, generation: Generation) -> Tail:
         with self._database.scan(Family.LOG, *generation_range(generation), backwards=True) as cursor:
             row = cursor.next()
-        next_index = None if row is None else LogIndex(pair_number(row[0], generation) + 1)
+        next_index = None if row is None else LogIndex(decode_key_number(row[0], generation) + 1)
         with self._database.scan(Family.TIMES, *generation_range(generation), backwards=True) as cursor:
             row = cursor.next()
-        return Tail(next_index, -1 if row is None else pair_number(row[0], generation))
+        return Tail(next_index, -1 if row is None else decode_key_number(row[0], generation))
 
 
 class BatchBuilder:
@@ -164,7 +164,7 @@ class BatchBuilder:
     def _add(self, op: WriteOp) -> None:
         match op:
             case TruncateFrom(generation):
-                self._logs[generation].cut(op)
+                self._logs[generation].cut_entries(op)
             case TrimBefore():
                 self._trim(op)
             case PutReplica(row):
@@ -261,7 +261,7 @@ class BatchBuilder:
             put(Family.OFFSETS, pair_key(generation, entry.base_offset), encode_offset(entry))
             if (entry_bucket := entry.wall_ms // TIME_BUCKET_MS) > bucket:
                 bucket = entry_bucket
-                put(Family.TIMES, pair_key(generation, bucket), number_value(entry.base_offset))
+                put(Family.TIMES, pair_key(generation, bucket), encode_number(entry.base_offset))
         if entry.term > self.term:
             self.term = entry.term
         self.appended[generation] = size

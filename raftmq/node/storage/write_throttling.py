@@ -31,15 +31,15 @@ class Pace:
         """The wait after `_since` before the next attempt, in bytes at the current rate. 0 means no wait."""
         self._since = 0.0
 
-    def taken(self, size: int) -> None:
+    def note_accepted(self, size: int) -> None:
         """Record that RocksDB accepted a batch of `size` bytes."""
         self._size = size
         if self._owed:
-            self._owe(size)
+            self._set_debt(size)
 
-    def refused(self, size: int) -> None:
+    def note_rejected(self, size: int) -> None:
         """Record that RocksDB rejected a batch of `size` bytes."""
-        self._owe(self._size + size)
+        self._set_debt(self._size + size)
         self._size = size
 
     def wait_s(self) -> float:
@@ -52,5 +52,5 @@ class Pace:
             return 0.0
         return max(0.0, self._since + self._owed / rate + _REFILL_S - self._clock())
 
-    def _owe(self, size: int) -> None:
+    def _set_debt(self, size: int) -> None:
         self._owed, self._since = size, self._clock()

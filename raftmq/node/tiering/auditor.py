@@ -36,7 +36,7 @@ class Auditor:
         bucket = self._bucket
         count = 0
         sample = None
-        async for group, segment in self._evicted():
+        async for group, segment in self._evicted_segments():
             size = sizes.get(layout.segment_key(bucket.cluster_id, group, segment.name))
             loss_cause = bucket.losses.cause(group, segment)
             is_as_known = size is None if loss_cause == MISSING else size == segment.object_bytes and not loss_cause
@@ -57,10 +57,14 @@ class Auditor:
     async def _check(self, group: GroupId, segment: RemoteSegment, *, whole: bool) -> None:
         self._bucket.losses.note(group, segment, await self._bucket.problem(group, segment, whole=whole))
 
-    async def _evicted(self) -> AsyncIterator[tuple[GroupId, RemoteSegment]]:
-        for group in sorted(self._replicas.led):
+    async def _evicted_segments(self) -> AsyncIterator[tuple[GroupId, RemoteSegment]]:
+        for group in sorted(self._replicas.led_replicas):
             index = 0
-            while (replica := self._replicas.led.get(group)) and replica.manifest and index < replica.row.raft_start:
+            while (
+                (replica := self._replicas.led_replicas.get(group))
+                and replica.manifest
+                and index < replica.row.raft_start
+            ):
                 if replica.manifest.cluster_id != self._bucket.cluster_id:
                     break  # A restore has not reset the manifest yet.
                 if not (segments := list(islice(replica.manifest.from_index(index), STEP))):

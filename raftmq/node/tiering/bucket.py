@@ -184,7 +184,7 @@ class Bucket:
         try:
             async with asyncio.timeout(WAIT_S):
                 self._load_index(index_place, segment)
-                index: list[Block] = await self._loaded(index_place)
+                index: list[Block] = await self._wait_for_load(index_place)
                 at = next(at for at, block in enumerate(index) if reaches(block))
                 place = _block_place(key, index[at])
                 self._unread.pop(place, None)
@@ -194,14 +194,14 @@ class Bucket:
                 self._load_block(key, index[at])
                 if ahead and (offset is None or piece_bytes >= place[2]):
                     self._read_ahead(group, key, index[at + 1 :], segments[1:])
-                return await self._loaded(place)
+                return await self._wait_for_load(place)
         except TimeoutError:
             raise NotReady("the object store is slow: try again", metadata={"object": key}) from None
         except NotReady as error:
             if (cause := error.metadata.get("cause", "")) not in (MISSING, DAMAGED):
                 raise
             self.losses.note(group, segment, cause)
-            raise _lost(key, segment, cause) from None
+            raise _lost_segment_error(key, segment, cause) from None
 
     def _piece_bytes(self, group: GroupId) -> int:
         """Count `group` as being read, and return how much may be loaded for it at once.
@@ -219,7 +219,7 @@ class Bucket:
     async def _read_piece(self, key: str, block: Block, offset: Offset, piece_bytes: int) -> list[LogEntry]:
         place = key, block.position, block.rows_bytes
         self._start(place, lambda content: list(split_rows(block, content, 0)), _INDEX_RECORD_BYTES)
-        rows: list[StoredEntry] = await self._loaded(place)
+        rows: list[StoredEntry] = await self._wait_for_load(place)
 
         def piece_of(row: StoredEntry) -> int:
             return (row.payload_at - rows[0].payload_at) // piece_bytes
@@ -228,7 +228,7 @@ class Bucket:
         piece = rows[bisect_left(rows, number, key=piece_of) : bisect_right(rows, number, key=piece_of)]
         place = key, piece[0].payload_at, sum(row.payload_bytes for row in piece)
         self._start(place, partial(segment_object.decode_entries, piece, place[1]), ENTRY_OVERHEAD_BYTES)
-        return await self._loaded(place)
+        return await self._wait_for_load(place)
 
     def _read_ahead(self, group: GroupId, key: str, rest: Sequence[Block], later: Sequence[RemoteSegment]) -> None:
         if len(self._loads) >= REQUESTS_MAX:
@@ -296,7 +296,7 @@ class Bucket:
                 raise NotReady("too many reads are waiting for the object store: try again")
             self._loads[place] = asyncio.create_task(self._load(place, decoder, item_bytes))
 
-    async def _loaded(self, place: _Place) -> list[Any]:
+    async def _wait_for_load(self, place: _Place) -> list[Any]:
         """Return what is at `place`, whose load was just started if it is not in the cache."""
         if place in self._cache:
             return self._cache[place][0]
@@ -316,7 +316,7 @@ class Bucket:
                     items = await self._get(place, decoder)
         except (ObjectStoreError, CorruptEntry) as error:
             self._unread.pop(place, None)
-            return self._failed(place[0], error)
+            return self._read_failure(place[0], error)
         finally:
             del self._loads[place]
         size = place[2] + item_bytes * len(items)
@@ -335,7 +335,7 @@ class Bucket:
         self.read_bytes += len(content)
         return await self._compute(partial(decoder, content))
 
-    def _failed(self, key: str, error: ObjectStoreError | CorruptEntry) -> NotReady:
+    def _read_failure(self, key: str, error: ObjectStoreError | CorruptEntry) -> NotReady:
         if isinstance(error, CorruptEntry):
             cause = DAMAGED
         elif isinstance(error, ObjectMissing):
@@ -363,7 +363,7 @@ def _block_place(key: str, block: Block) -> _Place:
     return key, block.position, block.rows_bytes + block.payload_bytes
 
 
-def _lost(key: str, segment: RemoteSegment, cause: str) -> NotReady:
+def _lost_segment_error(key: str, segment: RemoteSegment, cause: str) -> NotReady:
     """Readers retry, because the object may be put back. A backup continues after the end that the metadata names."""
     return NotReady(
         f"offsets {segment.first_offset} to {segment.next_offset - 1} are in an object that is {cause}: try again",

@@ -35,7 +35,7 @@ def encode(
         first.index, last.index, first.base_offset, last.next_offset, size, record_bytes, first.wall_ms, last.wall_ms,
         hidden, nonce, len(content), blocks, crc, previous.term, previous.chain, previous.log_tick, previous.wall_ms,
     )  # fmt: skip
-    return segment.checked(), content
+    return segment.validate(), content
 
 
 def rebuild(segment: RemoteSegment, entries: Sequence[LogEntry]) -> bytes:

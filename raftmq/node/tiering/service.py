@@ -23,7 +23,7 @@ GRACE_SWEEPS = 2
 """The number of sweep intervals for which a process deletes nothing after it has started."""
 
 
-class Tiering:
+class TieringService:
     def __init__(
         self,
         config: TieredStorage,

@@ -76,9 +76,9 @@ class Sweeper:
         """Run until cancelled. Ownership is checked apart from the sweeps, so that a long one does not delay that."""
         interval_s = self._config.sweep_interval_ms / 1000
         async with asyncio.TaskGroup() as tasks:
-            tasks.create_task(self._repeat(self._check, interval_s))
-            tasks.create_task(self._repeat(self._store_marker, min(interval_s, RETRY_S)))
-            tasks.create_task(self._repeat(self._sweep, interval_s, backoff=2))
+            tasks.create_task(self._run_forever(self._check, interval_s))
+            tasks.create_task(self._run_forever(self._store_marker, min(interval_s, RETRY_S)))
+            tasks.create_task(self._run_forever(self._sweep, interval_s, backoff=2))
 
     async def stop_deletion(self) -> None:
         """Stop deletion in all processes that use the cluster's folder, until an operator resumes it.
@@ -94,7 +94,7 @@ class Sweeper:
         if self._ownership.owes_marker:
             await self._check()
 
-    async def _repeat(self, work: Callable[[], Awaitable[None]], interval_s: float, backoff: int = 1) -> None:
+    async def _run_forever(self, work: Callable[[], Awaitable[None]], interval_s: float, backoff: int = 1) -> None:
         retry_s = RETRY_S
         while True:
             pause_s = interval_s
@@ -116,7 +116,7 @@ class Sweeper:
             raise
 
     async def _sweep(self) -> None:
-        if not self._replicas.led:
+        if not self._replicas.led_replicas:
             return
         listed = await self._store.list(self._cluster_id)
         await self._auditor.compare(await self._compute(lambda: {info.key: info.size for info in listed}))
@@ -132,7 +132,7 @@ class Sweeper:
             image = self._image()
             if group in image.groups or group >= image.next_group_id:
                 await self._sweep_partition(group, folder)
-            elif CONTROLLER_GROUP in self._replicas.led:
+            elif CONTROLLER_GROUP in self._replicas.led_replicas:
                 await self._sweep_deleted(group, folder)
         if self._write_error is not None:
             raise self._write_error
@@ -141,7 +141,7 @@ class Sweeper:
         for number, (first_index, name) in enumerate(folder.segments):
             if number % STEP == 0:
                 await pause()
-            replica = self._replicas.led.get(group)
+            replica = self._replicas.led_replicas.get(group)
             if replica is None or not replica.can_serve() or not isinstance(replica.machine, PartitionMachine):
                 return
             if replica.machine.manifest.is_garbage(first_index, name, replica.machine.raft_start):

@@ -91,18 +91,18 @@ class Uploader:
         async with asyncio.TaskGroup() as tasks:
             for turn in count():
                 await asyncio.sleep(self.interval_s)
-                before, visited, led = visited, {}, self._replicas.led
+                before, visited, led = visited, {}, self._replicas.led_replicas
                 self.compacted &= led.keys()
                 for group in sorted(led.keys() - self._working):
-                    if (led_partition := self._led(group)) is not None:
+                    if (led_partition := self._led_partition(group)) is not None:
                         visited[group] = led_partition[1].applied_index, led_partition[2]
                         if visited[group] != before.get(group) or (turn + group) % IDLE_TURNS == 0:
                             self._working.add(group)
                             tasks.create_task(self._work(group))
 
-    def _led(self, group: GroupId) -> tuple[Replica, PartitionMachine, TopicSettings] | None:
+    def _led_partition(self, group: GroupId) -> tuple[Replica, PartitionMachine, TopicSettings] | None:
         """Return a partition that this node leads, if it is or was tiered."""
-        replica = self._replicas.led.get(group)
+        replica = self._replicas.led_replicas.get(group)
         topic_and_partition = self._image().partition(group)
         if (
             replica is None
@@ -125,7 +125,7 @@ class Uploader:
 
     async def _work(self, group: GroupId) -> None:
         try:
-            while (led := self._led(group)) is not None and await self._step(*led):
+            while (led := self._led_partition(group)) is not None and await self._step(*led):
                 pass
         except RaftmqError:
             pass  # leadership was lost, or a command timed out: the next visit starts over
@@ -140,7 +140,7 @@ class Uploader:
             return True
         if not settings.tiered:
             return False
-        due = self._evictable(replica, machine, settings)
+        due = self._evictable_segments(replica, machine, settings)
         if not due and self._next_upload(replica, machine, settings) is None:
             return False
         segment = None
@@ -167,21 +167,23 @@ class Uploader:
         await self._propose(replica, commands.OffloadCommand(segment, self._bucket.cluster_id))
         return machine.manifest.next_index > segment.first_index
 
-    def _evictable(self, replica: Replica, machine: PartitionMachine, settings: TopicSettings) -> list[RemoteSegment]:
+    def _evictable_segments(
+        self, replica: Replica, machine: PartitionMachine, settings: TopicSettings
+    ) -> list[RemoteSegment]:
         """Return the listed segments that exceed local retention and that no follower waits for."""
         extents = replica.extents
         wall_ms = self._clock.wall_ms()
         maintenance = self._maintenance
 
         def is_due(segment: RemoteSegment) -> bool:
-            return _exceeds(
+            return _exceeds_retention(
                 settings, wall_ms - segment.last_wall_ms, extents.size_from(LogIndex(segment.last_index + 1))
             )
 
         due = list(takewhile(is_due, islice(machine.manifest.from_index(machine.raft_start), EVICTED_MAX)))
         if not due:
             return []
-        kept_from, _ = maintenance.removable(replica, self._clock.tick(), maintenance.held_bytes_max)
+        kept_from, _ = maintenance.removable_prefix(replica, self._clock.tick(), maintenance.held_bytes_max)
         return [segment for segment in due if segment.last_index < kept_from]
 
     async def _expect_stored(self, replica: Replica, due: Sequence[RemoteSegment]) -> None:
@@ -261,18 +263,18 @@ class Uploader:
         age_ms = self._clock.wall_ms() - oldest.last_wall_ms
         size = extents.size_from(first)
         is_worthwhile = size >= config.segment_bytes or age_ms >= config.segment_ms
-        return first if is_worthwhile and _exceeds(settings, age_ms, size) else None
+        return first if is_worthwhile and _exceeds_retention(settings, age_ms, size) else None
 
     async def _upload(self, group: GroupId) -> RemoteSegment | None:
         """Store the next segment, if it is still due. Raises the errors of the store and of the disk."""
-        if (led := self._led(group)) is None or (first := self._next_upload(*led)) is None:
+        if (led := self._led_partition(group)) is None or (first := self._next_upload(*led)) is None:
             return None
         replica, machine, _ = led
         await self._ownership.expect_shared([voter.store for voter in replica.node.membership.voters - {replica.me}])
         try:
             previous, entries = await self._read(replica, machine, first)
         except DataLoss:
-            if self._replicas.led.get(group) is replica and replica.row.raft_start <= first:
+            if self._replicas.led_replicas.get(group) is replica and replica.row.raft_start <= first:
                 raise
             return None  # the entries were trimmed or deleted during the read
         if not entries:
@@ -322,12 +324,12 @@ class Uploader:
         return replica.stamp(self._clock.tick(), self._clock.wall_ms())
 
     async def _propose(self, replica: Replica, command: commands.TierCommand) -> None:
-        if self._replicas.led.get(replica.id) is replica and replica.can_serve():
+        if self._replicas.led_replicas.get(replica.id) is replica and replica.can_serve():
             draft = Proposal(commands.version_of(command), 0, commands.encode(command), stamp=self._stamp(replica))
             await self._replicas.command(replica.id, draft, COMMAND_MS)
 
 
-def _exceeds(settings: TopicSettings, age_ms: int, newer_bytes: int) -> bool:
+def _exceeds_retention(settings: TopicSettings, age_ms: int, newer_bytes: int) -> bool:
     """Return whether entries of this age, followed by that many bytes, exceed the topic's local retention."""
     most_bytes = settings.local_retention_bytes
     most_ms = settings.local_retention_ms or (0 if most_bytes else DEFAULT_LOCAL_MS)

@@ -285,7 +285,7 @@ def _fill_timeout_now(message: TimeoutNow, to: peer_pb2.TimeoutNow) -> None:
 
 
 @frozen
-class Decoded:
+class DecodedFrame:
     """The result of decoding a batch of Raft messages (frame): its valid part, and the errors found in the rest."""
 
     frame: Frame
@@ -300,7 +300,7 @@ def parse_frame(data: bytes) -> peer_pb2.Frame:
         raise MalformedFrame(str(error)) from None
 
 
-def decode_frame(message: peer_pb2.Frame, source: ReplicaId, target: ReplicaId) -> Decoded:
+def decode_frame(message: peer_pb2.Frame, source: ReplicaId, target: ReplicaId) -> DecodedFrame:
     """Decode and validate a batch of Raft messages (frame) that `target` received on a stream opened by `source`. This
     never raises.
     """
@@ -319,7 +319,7 @@ def decode_frame(message: peer_pb2.Frame, source: ReplicaId, target: ReplicaId) 
     notices: tuple[LeaderNotice, ...] = ()
     if message.notices:
         notices = tuple(filter(None, map(partial(_decode_or_skip, faults, _decode_notice), message.notices)))
-    return Decoded(Frame(heartbeat, ack, tuple(messages), notices), tuple(faults))
+    return DecodedFrame(Frame(heartbeat, ack, tuple(messages), notices), tuple(faults))
 
 
 def _decode_or_skip(faults: list[str], decode: Callable[[_Wire], _Domain], wire: _Wire) -> _Domain | None:
@@ -331,28 +331,28 @@ def _decode_or_skip(faults: list[str], decode: Callable[[_Wire], _Domain], wire:
         return None
 
 
-def _number(value: int, what: str, limit: int = NUMBER_MAX) -> int:
+def _check_limit(value: int, what: str, limit: int = NUMBER_MAX) -> int:
     if value > limit:
-        raise _too_large((what, value, limit))
+        raise _too_large_error((what, value, limit))
     return value
 
 
-def _too_large(*numbers: tuple[str, int, int]) -> MalformedFrame:
+def _too_large_error(*numbers: tuple[str, int, int]) -> MalformedFrame:
     """Return the error for the first of `numbers`, each a name, a value and a limit, that exceeds its limit."""
     what, value, limit = next(number for number in numbers if number[1] > number[2])
     return MalformedFrame(f"{what} {value} exceeds the maximum of {limit}")
 
 
 def _index(value: int) -> LogIndex:
-    return LogIndex(_number(value, "index"))
+    return LogIndex(_check_limit(value, "index"))
 
 
 def _term(value: int) -> Term:
-    return Term(_number(value, "term", TERM_MAX))
+    return Term(_check_limit(value, "term", TERM_MAX))
 
 
 def _group(value: int) -> GroupId:
-    return GroupId(_number(value, "group"))
+    return GroupId(_check_limit(value, "group"))
 
 
 def node_id(value: int) -> NodeId:
@@ -366,17 +366,17 @@ _DISK_LEVELS = {level.value: level for level in DiskLevel}
 
 
 def _decode_heartbeat(wire: peer_pb2.NodeHeartbeat) -> NodeHeartbeat:
-    version = _number(wire.led_version, "version of a led set")
-    since = _number(wire.led_since, "version of a led set")
+    version = _check_limit(wire.led_version, "version of a led set")
+    since = _check_limit(wire.led_since, "version of a led set")
     led = LedSet(version, _decode_terms(wire.led_set), since) if wire.HasField("led_set") else None
     # Treat an unknown disk level from a newer release as the worst known level.
     disk = _DISK_LEVELS.get(wire.disk_level, DiskLevel.FULL)
-    wall_ms = _number(wire.wall_ms, "wall clock", WALL_MS_MAX)
-    window_ms = _number(wire.downgrade_window_ms, "downgrade window")
-    kafka_port = _number(wire.kafka_port, "port for Kafka's clients", PORT_MAX)
+    wall_ms = _check_limit(wire.wall_ms, "wall clock", WALL_MS_MAX)
+    window_ms = _check_limit(wire.downgrade_window_ms, "downgrade window")
+    kafka_port = _check_limit(wire.kafka_port, "port for Kafka's clients", PORT_MAX)
     addresses = wire.listener_addresses
     return NodeHeartbeat(
-        _number(wire.sequence, "sequence"),
+        _check_limit(wire.sequence, "sequence"),
         version,
         led,
         disk,
@@ -392,13 +392,13 @@ def _decode_heartbeat(wire: peer_pb2.NodeHeartbeat) -> NodeHeartbeat:
 
 
 def _decode_listener_address(wire: peer_pb2.ListenerAddress) -> tuple[str, str, int]:
-    return wire.key, wire.host, _number(wire.port, "port of a listener", PORT_MAX)
+    return wire.key, wire.host, _check_limit(wire.port, "port of a listener", PORT_MAX)
 
 
 def _decode_heartbeat_ack(wire: peer_pb2.NodeHeartbeatAck) -> NodeHeartbeatAck:
     return NodeHeartbeatAck(
-        _number(wire.sequence, "sequence"),
-        _number(wire.led_version, "version of a led set"),
+        _check_limit(wire.sequence, "sequence"),
+        _check_limit(wire.led_version, "version of a led set"),
         _decode_terms(wire.disputed) if wire.HasField("disputed") else {},
         wire.takes_changes,
     )
@@ -425,7 +425,7 @@ def _decode_notice(wire: peer_pb2.LeaderNotice) -> LeaderNotice:
         _term(wire.term),
         node_id(wire.leader_node),
         tuple(map(node_id, wire.in_sync)),
-        _number(wire.sequence, "sequence"),
+        _check_limit(wire.sequence, "sequence"),
     )
 
 
@@ -448,7 +448,7 @@ def _decode_message(wire: Any, source: ReplicaId, target: ReplicaId) -> GroupMes
     if name is None:
         raise MalformedFrame("the Raft message has a missing or unknown body")
     if group > NUMBER_MAX or term > TERM_MAX:
-        raise _too_large(("group", group, NUMBER_MAX), ("term", term, TERM_MAX))
+        raise _too_large_error(("group", group, NUMBER_MAX), ("term", term, TERM_MAX))
     return GroupMessage(group, _DECODERS[name](address, getattr(wire, name)))
 
 
@@ -482,7 +482,9 @@ def _decode_append_entries(address: _Address, wire: Any) -> Message:
     commit = wire.commit_index
     admission = wire.admission
     if (largest := max(index, commit, admission)) > NUMBER_MAX or prev_term > TERM_MAX:
-        raise _too_large(("term", prev_term, TERM_MAX), ("log index or membership change number", largest, NUMBER_MAX))
+        raise _too_large_error(
+            ("term", prev_term, TERM_MAX), ("log index or membership change number", largest, NUMBER_MAX)
+        )
     return AppendEntries(source, target, leader_term, prev_index, prev_term, tuple(entries), commit, admission)
 
 
@@ -492,24 +494,24 @@ def _decode_append_reply(address: _Address, wire: Any) -> Message:
     commit = wire.commit_index
     admission = wire.admission
     if (largest := max(match, prev, commit, admission)) > NUMBER_MAX or wire.hint_term > TERM_MAX:
-        raise _too_large(
+        raise _too_large_error(
             ("log index or membership change number", largest, NUMBER_MAX), ("term", wire.hint_term, TERM_MAX)
         )
     return AppendReply(*address, match, wire.rejected, prev, wire.hint_term, wire.suspect, commit, admission)
 
 
 def _decode_group_heartbeat(address: _Address, wire: peer_pb2.Heartbeat) -> Message:
-    return Heartbeat(*address, _index(wire.commit_index), _number(wire.round, "round"))
+    return Heartbeat(*address, _index(wire.commit_index), _check_limit(wire.round, "round"))
 
 
 def _decode_heartbeat_reply(address: _Address, wire: peer_pb2.HeartbeatReply) -> Message:
-    return HeartbeatReply(*address, _number(wire.round, "round"))
+    return HeartbeatReply(*address, _check_limit(wire.round, "round"))
 
 
 def _decode_install_snapshot(address: _Address, wire: peer_pb2.InstallSnapshot) -> Message:
     membership = membership_from_proto(wire.membership)
     meta = SnapshotMeta(_index(wire.index), _term(wire.term), membership)
-    return InstallSnapshot(*address, meta, _number(wire.admission, "admission"))
+    return InstallSnapshot(*address, meta, _check_limit(wire.admission, "admission"))
 
 
 def _decode_timeout_now(address: _Address, wire: peer_pb2.TimeoutNow) -> Message:

@@ -19,7 +19,7 @@ from raftmq.node.transport.peer_rpc_client import BULK_PINGS
 from raftmq.node.transport.route_table import DIRECT, Path
 from raftmq.node.transport.tunnel import open_tunnel
 from raftmq.node.transport.wire.http2_connection import Pings
-from raftmq.node.transport.wire.outbound import OutboundConnection, ask, dial, hang_up, shake_hands
+from raftmq.node.transport.wire.outbound import OutboundConnection, call_unary, close_connection, dial, shake_hands
 
 CHECK_PATH = "/raftmq.internal.v1.Peer/CheckPath"
 CHECK_TIMEOUT_S = 1.5
@@ -47,9 +47,9 @@ class PathDialer:
             connection = await self.dial(node, path, BULK_PINGS, CHECK_TIMEOUT_S * slack)
             try:
                 async with asyncio.timeout(CHECK_TIMEOUT_S * slack):
-                    await ask(connection, CHECK_PATH, request.SerializeToString())
+                    await call_unary(connection, CHECK_PATH, request.SerializeToString())
             finally:
-                await hang_up(connection)
+                await close_connection(connection)
         except Unimplemented:
             return True  # This is the answer of an older release.
         except (OSError, RaftmqError):

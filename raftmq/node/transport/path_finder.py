@@ -115,7 +115,7 @@ class PathFinder:
         """Return whether `node` answers through other nodes within ``DETOUR_WAIT_S``."""
         try:
             async with asyncio.timeout(DETOUR_WAIT_S * self._user.slack(node)):
-                return await self._race(node, lambda: self._routes.list_detours(node)) is not None
+                return await self._race_paths(node, lambda: self._routes.list_detours(node)) is not None
         except TimeoutError:
             return False
 
@@ -182,11 +182,11 @@ class PathFinder:
 
     def _start_search(self, peer: _Peer) -> None:
         if peer.path == DIRECT and not self._routes.list_detours(peer.node):
-            self._give_up(peer)
+            self._on_no_path(peer)
         elif peer.search is None or peer.search.done():
             peer.search = self._tasks.spawn(self._search(peer))
 
-    def _give_up(self, peer: _Peer) -> None:
+    def _on_no_path(self, peer: _Peer) -> None:
         """Handle a peer that no other path reaches, so that its failure says nothing against the direct one."""
         peer.has_timed_out = False
         if not peer.is_connected:
@@ -196,12 +196,16 @@ class PathFinder:
     async def _search(self, peer: _Peer) -> None:
         loop = asyncio.get_running_loop()
         began = loop.time()
-        detour = await self._race(peer.node, lambda: self._rank_detours(peer))
+        detour = await self._race_paths(peer.node, lambda: self._rank_detours(peer))
         if loop.time() - began > HEAD_START_S:
             peer.has_timed_out = False  # It was slow on other paths too, so the timeout may be its own fault.
-        winner = detour if detour is None or detour == DIRECT else await self._race(peer.node, lambda: (DIRECT, detour))
+        winner = (
+            detour
+            if detour is None or detour == DIRECT
+            else await self._race_paths(peer.node, lambda: (DIRECT, detour))
+        )
         if detour is None or winner is None:
-            self._give_up(peer)
+            self._on_no_path(peer)
             return
         if peer.path == DIRECT:
             if winner == DIRECT and not peer.has_timed_out:
@@ -223,7 +227,7 @@ class PathFinder:
         detours.sort(key=lambda path: (len(path), path != peer.path, self._rng.random()))
         return detours if peer.path == DIRECT else [*detours, DIRECT]
 
-    async def _race(self, node: NodeId, list_paths: Callable[[], Sequence[Path]]) -> Path | None:
+    async def _race_paths(self, node: NodeId, list_paths: Callable[[], Sequence[Path]]) -> Path | None:
         """Return the first path that passes its check, or None if all fail.
 
         The paths are listed again for each check, because the offers change most just after a failure.

@@ -63,7 +63,7 @@ def decode_part(wire: peer_pb2.SnapshotPart) -> SnapshotPart:
     raise MalformedFrame("a snapshot part has no content")
 
 
-def requested(wire: peer_pb2.FetchSnapshotRequest) -> tuple[GroupId, LogIndex]:
+def decode_fetch_request(wire: peer_pb2.FetchSnapshotRequest) -> tuple[GroupId, LogIndex]:
     """Return the Raft group id and the first log index that a snapshot fetch requests. Raises MalformedFrame if either
     is out of range.
     """

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 
 from raftmq.common.ids import NodeId
-from raftmq.common.tls.diagnosis import Accepted, accepted_at
+from raftmq.common.tls.diagnosis import AcceptedTransports, probe_tls
 from raftmq.config import NodeConfig
 from raftmq.core.raft.membership import majority
 
@@ -26,8 +26,10 @@ async def check_encryption(config: NodeConfig) -> None:
     if cluster.accepts_both:
         return
     hosts = [NodeId(node.id) for node in cluster.nodes if node.id != config.host_id]
-    answers = await asyncio.gather(*(accepted_at(str(config.dial(node))) for node in hosts))
-    running = {node: accepted for node, accepted in zip(hosts, answers, strict=True) if accepted != Accepted()}
+    answers = await asyncio.gather(*(probe_tls(str(config.dial(node))) for node in hosts))
+    running = {
+        node: accepted for node, accepted in zip(hosts, answers, strict=True) if accepted != AcceptedTransports()
+    }
     understood = {
         node for node, accepted in running.items() if (accepted.plain_text if cluster.tls is None else accepted.tls)
     }

@@ -168,7 +168,7 @@ def from_label(label: str) -> Declaration | None:
         is_sound = isinstance(declared.name, str) and all(
             rules[name](value) for name, value in declared.arguments.items()
         )
-        is_sound = is_sound and _number(0)(declared.first_offset)
+        is_sound = is_sound and _integer_rule(0)(declared.first_offset)
         is_sound = is_sound and (not declared.type or declared.kind in ExchangeKind)
     except (ValueError, TypeError, KeyError, AttributeError, RecursionError):
         return None
@@ -184,11 +184,11 @@ def exchange_of(record: ExchangeRecord) -> Declaration:
 Rule = Callable[[Any], bool]
 
 
-def _number(low: int, high: int = 2**63 - 1) -> Rule:
+def _integer_rule(low: int, high: int = 2**63 - 1) -> Rule:
     return lambda value: isinstance(value, int) and not isinstance(value, bool) and low <= value <= high
 
 
-def _one_of(*choices: str) -> Rule:
+def _choice_rule(*choices: str) -> Rule:
     return lambda value: isinstance(value, str) and value in choices
 
 
@@ -201,28 +201,35 @@ def _is_flag(value: Any) -> bool:
 
 
 _OF_QUEUES: Mapping[str, Rule] = {
-    "x-queue-type": _one_of("classic", "quorum"),
-    "x-message-ttl": _number(0, TTL_MS_MAX),
-    "x-expires": _number(1, TTL_MS_MAX),
-    "x-max-length": _number(0),
-    "x-max-length-bytes": _number(0),
-    "x-overflow": _one_of("drop-head", "reject-publish", "reject-publish-dlx"),
-    "x-max-priority": _number(0, 255),
-    "x-delivery-limit": _number(-1, 9_999),
+    "x-queue-type": _choice_rule("classic", "quorum"),
+    "x-message-ttl": _integer_rule(0, TTL_MS_MAX),
+    "x-expires": _integer_rule(1, TTL_MS_MAX),
+    "x-max-length": _integer_rule(0),
+    "x-max-length-bytes": _integer_rule(0),
+    "x-overflow": _choice_rule("drop-head", "reject-publish", "reject-publish-dlx"),
+    "x-max-priority": _integer_rule(0, 255),
+    "x-delivery-limit": _integer_rule(-1, 9_999),
     "x-single-active-consumer": _is_flag,
     "x-dead-letter-exchange": _is_name,
     "x-dead-letter-routing-key": _is_name,
-    CONSUMER_TIMEOUT: _number(0, TTL_MS_MAX),
+    CONSUMER_TIMEOUT: _integer_rule(0, TTL_MS_MAX),
 }
 _OF_STREAMS: Mapping[str, Rule] = {
-    "x-queue-type": _one_of(STREAM),
+    "x-queue-type": _choice_rule(STREAM),
     "x-max-age": lambda value: interval_ms(value) > 0,
-    "x-max-length-bytes": _number(0),
-    CONSUMER_TIMEOUT: _number(0, TTL_MS_MAX),
+    "x-max-length-bytes": _integer_rule(0),
+    CONSUMER_TIMEOUT: _integer_rule(0, TTL_MS_MAX),
 }
-_OF_EXCHANGES: Mapping[str, Rule] = {"alternate-exchange": _is_name, "x-delayed-type": _one_of(*_KINDS)}
-_OF_HASH_EXCHANGES: Mapping[str, Rule] = {**_OF_EXCHANGES, HASH_HEADER: _is_name, HASH_PROPERTY: _one_of(*PROPERTIES)}
-_OF_CONSUMERS: Mapping[str, Rule] = {"x-priority": _number(-(2**63)), CONSUMER_TIMEOUT: _number(0, TTL_MS_MAX)}
+_OF_EXCHANGES: Mapping[str, Rule] = {"alternate-exchange": _is_name, "x-delayed-type": _choice_rule(*_KINDS)}
+_OF_HASH_EXCHANGES: Mapping[str, Rule] = {
+    **_OF_EXCHANGES,
+    HASH_HEADER: _is_name,
+    HASH_PROPERTY: _choice_rule(*PROPERTIES),
+}
+_OF_CONSUMERS: Mapping[str, Rule] = {
+    "x-priority": _integer_rule(-(2**63)),
+    CONSUMER_TIMEOUT: _integer_rule(0, TTL_MS_MAX),
+}
 WITHOUT_EFFECT = frozenset({
     "x-queue-mode", "x-queue-version", "x-queue-master-locator", "x-queue-leader-locator", "x-ha-policy",
     "x-quorum-initial-group-size", "x-quorum-target-group-size", "x-max-in-memory-length", "x-max-in-memory-bytes",
@@ -232,7 +239,7 @@ WITHOUT_EFFECT = frozenset({
 """Arguments about where and how RabbitMQ stores a queue. They are ignored, which no client can observe."""
 
 
-def _checked(arguments: Table, rules: Mapping[str, Rule], of: str) -> Table:
+def _validate_arguments(arguments: Table, rules: Mapping[str, Rule], of: str) -> Table:
     """Validate and return the ``x-`` arguments that have a validation rule. Like RabbitMQ, ignore all others."""
     for name, value in arguments.items():
         if name in rules and not rules[name](value):
@@ -240,7 +247,7 @@ def _checked(arguments: Table, rules: Mapping[str, Rule], of: str) -> Table:
     return {name: value for name, value in sorted(arguments.items()) if name in rules}
 
 
-def declared_queue(
+def parse_queue_declaration(
     name: str, durable: bool, exclusive: bool, auto_delete: bool, arguments: Table, vhost: VirtualHost = DEFAULT_VHOST
 ) -> Declaration:
     """Validate the fields of ``queue.declare``, and raise AmqpError if they are invalid."""
@@ -250,7 +257,7 @@ def declared_queue(
             raise precondition_failed(f"invalid arg '{of_queues[0]}' for {queue}: a stream does not support it")
         if not name:
             raise precondition_failed("a stream must have a name")
-    given = _checked(arguments, _OF_STREAMS if is_stream else _OF_QUEUES, queue)
+    given = _validate_arguments(arguments, _OF_STREAMS if is_stream else _OF_QUEUES, queue)
     declared = Declaration(name, durable, exclusive, auto_delete, arguments=given)
     if "x-dead-letter-routing-key" in given and "x-dead-letter-exchange" not in given:
         raise precondition_failed(
@@ -270,7 +277,7 @@ def with_default_type(declared: Declaration, default_queue_type: str) -> Declara
     return replace(declared, arguments=dict(sorted({**declared.arguments, "x-queue-type": QUORUM}.items())))
 
 
-def declared_exchange(
+def parse_exchange_declaration(
     name: str,
     kind: str,
     durable: bool,
@@ -285,7 +292,7 @@ def declared_exchange(
     if name.startswith("__"):
         raise AmqpError(Code.ACCESS_REFUSED, f"exchange name '{name}' contains reserved prefix '__'")
     exchange = resource_name("exchange", name, vhost)
-    given = _checked(arguments, _OF_EXCHANGES, exchange)
+    given = _validate_arguments(arguments, _OF_EXCHANGES, exchange)
     if kind == DELAYED and "x-delayed-type" not in given:
         raise precondition_failed(f"invalid arg 'x-delayed-type' for {exchange}: it is required")
     declared = Declaration(name, durable, False, auto_delete, internal, kind, given)
@@ -293,12 +300,12 @@ def declared_exchange(
         return declared
     if HASH_HEADER in arguments and HASH_PROPERTY in arguments:
         raise precondition_failed(f"invalid arg for {exchange}: hash-header and hash-property are mutually exclusive")
-    return replace(declared, arguments=_checked(arguments, _OF_HASH_EXCHANGES, exchange))
+    return replace(declared, arguments=_validate_arguments(arguments, _OF_HASH_EXCHANGES, exchange))
 
 
 def consumer_priority(arguments: Table, queue: str, vhost: VirtualHost = DEFAULT_VHOST) -> int:
     """Return the ``x-priority`` of a consumer. Raise AmqpError if the arguments are invalid."""
-    given = _checked(arguments, _OF_CONSUMERS, f"a consumer of {resource_name('queue', queue, vhost)}")
+    given = _validate_arguments(arguments, _OF_CONSUMERS, f"a consumer of {resource_name('queue', queue, vhost)}")
     return int(given.get("x-priority", 0))
 
 
@@ -321,11 +328,11 @@ def expect_same(present: Declaration, wanted: Declaration, vhost: VirtualHost = 
         if new != old:
             of = resource_name("exchange" if wanted.type else "queue", wanted.name, vhost)
             raise precondition_failed(
-                f"inequivalent arg '{name}' for {of}: received {_shown(new)} but current is {_shown(old)}"
+                f"inequivalent arg '{name}' for {of}: received {_format_value(new)} but current is {_format_value(old)}"
             )
 
 
-def _shown(value: Any) -> str:
+def _format_value(value: Any) -> str:
     return "none" if value is None else f"'{str(value).lower() if isinstance(value, bool) else value}'"
 
 
@@ -385,7 +392,7 @@ def binding_of(kind: ExchangeKind, key: str, arguments: Table, *, topic: str = "
                 f"invalid arg 'x-match': must be all, any, all-with-x or any-with-x, not {match!r}"
             )
         names = [name for name in arguments if not name.startswith("x-match" if "-" in match else "x-")]
-        headers = tuple(sorted(BindingHeader(printable(name), comparable(arguments[name])) for name in names))
+        headers = tuple(sorted(BindingHeader(printable(name), encode_for_matching(arguments[name])) for name in names))
         if not headers and match.startswith("any"):
             headers = (BindingHeader("x-match", b"\0\0"),)  # matches nothing, like "any" of no headers
         arguments = {name: value for name, value in arguments.items() if name not in (*names, "x-match")}
@@ -417,7 +424,7 @@ def printable(name: str) -> str:
     return name.encode(errors="surrogateescape").decode(errors="replace")
 
 
-def comparable(value: Any) -> bytes:
+def encode_for_matching(value: Any) -> bytes:
     """Encode a header value in the form in which a headers exchange compares it with bindings.
 
     Strings are encoded as raftmq's other clients write them, and other values so that they equal no string. A void

@@ -25,7 +25,7 @@ class EffectiveDeclaration(Declaration):
     declared: Declaration = field(kw_only=True)
 
     @classmethod
-    def of(cls, declared: Declaration, arguments: Mapping[str, Any]) -> Self:
+    def from_declaration(cls, declared: Declaration, arguments: Mapping[str, Any]) -> Self:
         values = {declared_field.name: getattr(declared, declared_field.name) for declared_field in fields(Declaration)}
         values["arguments"] = arguments
         return cls(**values, declared=declared)
@@ -45,11 +45,15 @@ def with_policy(declared: Declaration, policy: AppliedPolicy | None) -> Declarat
     if policy is None:
         return original
     definition = policy_definitions.decode(policy.definition)
-    return EffectiveDeclaration.of(original, policy_definitions.effective_arguments(original.arguments, definition))
+    return EffectiveDeclaration.from_declaration(
+        original, policy_definitions.effective_arguments(original.arguments, definition)
+    )
 
 
 def with_matching_policy(image: MetadataImage, key: str, declared: Declaration) -> Declaration:
     """Return a transient queue's declaration merged with the arguments of the policy that matches its name. The policy
     is looked up here, because transient queues are not in the cluster metadata.
     """
-    return with_policy(declared, policies.matching(image, prefix_of(key), declared.name, policy_definitions.CLASSIC))
+    return with_policy(
+        declared, policies.matching_policies(image, prefix_of(key), declared.name, policy_definitions.CLASSIC)
+    )

@@ -43,18 +43,21 @@ class AmqpNode:
         directory = Directory(
             context.cluster.node_id,
             on_own=lambda fact: self.gossip.announce(fact),
-            on_others=lambda queue: self.queues.changed_elsewhere(queue),
-            vhost_incarnation=lambda queue: incarnations.of_virtual_host(context.cluster.image, queue),
+            on_others=lambda queue: self.queues.on_remote_change(queue),
+            vhost_incarnation=lambda queue: incarnations.virtual_host_incarnation(context.cluster.image, queue),
         )
         self.gossip: DirectoryGossip = DirectoryGossip(
-            context, directory, on_full_update=lambda: self.queues.resolve_conflicts(), on_metadata=self._follow
+            context,
+            directory,
+            on_full_update=lambda: self.queues.resolve_conflicts(),
+            on_metadata=self._on_metadata_changed,
         )
         self.queues: Queues = Queues(
             context,
             directory,
             self.gossip,
             route_dead_letter=lambda *letter: self.dead_letters.route_dead_letter(*letter),
-            on_unbound=lambda exchanges: self.topology.unbound(exchanges),
+            on_unbound=lambda exchanges: self.topology.delete_unbound_exchanges(exchanges),
         )
         self.routes = Routes(context, directory, self.queues)
         self.topology: Topology = Topology(context, directory, self.gossip, self.queues)
@@ -70,18 +73,18 @@ class AmqpNode:
         cluster = self.context.cluster
         while not cluster.was_current():  # noqa: ASYNC110  there is no event for this
             await asyncio.sleep(PAUSE_S)
-        self._follow()
+        self._on_metadata_changed()
         self.context.spawn(self._get_ready())
         while True:
             await cluster.change()
-            self._follow()
-            self.context.leaders.look()
+            self._on_metadata_changed()
+            self.context.leaders.check_leaders()
 
     async def _get_ready(self) -> None:
         await self.gossip.sync()
         self._ready.set()
 
-    async def until_ready(self) -> None:
+    async def wait_until_ready(self) -> None:
         """Wait until this node knows the queues and exchanges that existed when it started."""
         await self._ready.wait()
 
@@ -95,7 +98,7 @@ class AmqpNode:
                 f"{feature} needs cluster version {needed}, but it is {version}: run 'raftmq cluster upgrade'",
             )
 
-    def _follow(self) -> None:
+    def _on_metadata_changed(self) -> None:
         before = self._image
         image = self.context.cluster.image
         if image is before or not self.context.cluster.was_current():

@@ -64,7 +64,7 @@ def is_generated(name: str) -> bool:
     return _GENERATED_NAME.fullmatch(local_name(name)) is not None
 
 
-def redacted(name: str) -> str:
+def redact_name(name: str) -> str:
     """Return a queue's name for listings. A generated name is shortened, because knowing it grants access."""
     return f"{name[:-_HIDDEN]}..." if is_generated(name) else name
 
@@ -135,14 +135,14 @@ class Queues:
         if (home := self._directory.home(key)) is not None:
             return home
         generated = _GENERATED_NAME.fullmatch(local_name(key))
-        if generated is None or not self._directory.knows(node := NodeId(int(generated[1]))):
+        if generated is None or not self._directory.knows_node(node := NodeId(int(generated[1]))):
             return None
-        incarnation = incarnations.of_virtual_host(self._context.cluster.image, key)
+        incarnation = incarnations.virtual_host_incarnation(self._context.cluster.image, key)
         if incarnation is None or self._directory.is_announced(key):
             return None  # it belongs to another incarnation of its virtual host
         return Home(node, 0, Declaration(local_name(key), durable=False, exclusive=True), incarnation)
 
-    def known(self, key: str) -> Queue | None:
+    def find_local(self, key: str) -> Queue | None:
         """Look up a queue in this node's local state, without contacting other nodes."""
         source = self.target(key)
         if source is None or isinstance(source, MemoryQueue):
@@ -151,9 +151,9 @@ class Queues:
         if queue is None or queue.is_gone or queue.source.identity != source.identity:
             self._end_if_replaced(key)
             if isinstance(source, Topic) and source.declared.is_stream:
-                queue = Stream(self._context, key, self.consumers_changed, source)
+                queue = Stream(self._context, key, self.on_consumers_changed, source)
             else:
-                queue = LeasedQueue(self._context, key, source.declared, self.consumers_changed, source)
+                queue = LeasedQueue(self._context, key, source.declared, self.on_consumers_changed, source)
             self._leased[key] = queue
             queue.owner = ELSEWHERE if source.declared.exclusive else None
         return queue
@@ -171,7 +171,7 @@ class Queues:
             if isinstance(source, MemoryQueue) and not source.claimed.is_set():
                 await source.claimed.wait()
             elif not isinstance(source, RemoteQueue) or await self._is_at_home(key, source):
-                return self.known(key)
+                return self.find_local(key)
             elif self._home(key) == source.home:
                 return None
 
@@ -188,7 +188,7 @@ class Queues:
     def consumers(self, key: str) -> int:
         """Return the number of consumers of the queue `key`, summed over all nodes."""
         queue = self._leased.get(key) or self.in_memory.get(key)
-        return (0 if queue is None else queue.own_consumers()) + self._directory.consumers(key)
+        return (0 if queue is None else queue.local_consumer_count()) + self._directory.consumers(key)
 
     def _has_consumers(self, key: str) -> bool:
         return self.consumers(key) > 0
@@ -206,13 +206,13 @@ class Queues:
 
     # -- this node's transient queues --------------------------------------------------------------------------------
 
-    def listed(self) -> Iterator[tuple[str, queue_pb2.TemporaryQueue]]:
+    def list_transient(self) -> Iterator[tuple[str, queue_pb2.TemporaryQueue]]:
         for key, queue in self.in_memory.items():
             declared, (ready, ready_bytes) = queue.declared, queue.depth
             yield (
                 key,
                 queue_pb2.TemporaryQueue(
-                    name=redacted(declared.name),
+                    name=redact_name(declared.name),
                     vhost=virtual_hosts.of(self._context.cluster.image, key).name,
                     node_id=self._directory.me,
                     exclusive=declared.exclusive,
@@ -223,12 +223,12 @@ class Queues:
                 ),
             )
 
-    def sampled(self, only: str) -> Iterator[TransientSample]:
+    def sample_transient(self, only: str) -> Iterator[TransientSample]:
         """Sample the transient queue with the key `only`, or all that are not idle if it is empty."""
         now_s = asyncio.get_running_loop().time()
         for key in [only] if only else [key for key, queue in self.in_memory.items() if not queue.is_idle(now_s)]:
             if (queue := self.in_memory.get(key)) is not None:
-                name = redacted(queue.declared.name)
+                name = redact_name(queue.declared.name)
                 yield TransientSample(
                     key, queue.born, key if name == queue.declared.name else name, name, *queue.sample()
                 )
@@ -250,7 +250,7 @@ class Queues:
             self._directory.set_queue(key, Home(self._directory.me, queue.born, declared, queue.vhost_incarnation))
         return queue
 
-    async def claim(self, queue: MemoryQueue) -> bool:
+    async def claim_name(self, queue: MemoryQueue) -> bool:
         """Reserve the name of a new transient queue across the cluster. If the name is taken or the queue was deleted
         meanwhile, remove the queue and return False.
         """
@@ -277,7 +277,7 @@ class Queues:
             return
         if is_bound:
             self._require_capacity(True)
-            queue.bindings[text] = incarnations.of_exchange(self._context.cluster.image, exchange_in(text))
+            queue.bindings[text] = incarnations.exchange_incarnation(self._context.cluster.image, exchange_in(text))
         else:
             del queue.bindings[text]
         self._directory.set_binding(queue.key, text, is_bound=is_bound)
@@ -316,30 +316,30 @@ class Queues:
 
     # -- events ------------------------------------------------------------------------------------------------------
 
-    def consumers_changed(self, queue: Queue) -> None:
+    def on_consumers_changed(self, queue: Queue) -> None:
         is_here = isinstance(queue, MemoryQueue)
         if not queue.declared.exclusive and not (is_here and queue.is_gone):
             first = next(iter(queue.consumers), None)
             is_exclusive = first is not None and first.is_exclusive
-            self._directory.set_consumers(queue.key, queue.own_consumers(), is_exclusive=is_exclusive)
+            self._directory.set_consumers(queue.key, queue.local_consumer_count(), is_exclusive=is_exclusive)
         if isinstance(queue, MemoryQueue):
             self._check_consumers(queue)
 
     def _check_consumers(self, queue: MemoryQueue) -> None:
         if queue.is_gone:
             return
-        if queue.own_consumers() or self._directory.consumers(queue.key):
+        if queue.local_consumer_count() or self._directory.consumers(queue.key):
             queue.had_consumers = True
         elif queue.had_consumers and queue.declared.auto_delete:
             self.delete_now(queue)
         elif queue.had_consumers:
             queue.touch()
 
-    def unused(self, queue: MemoryQueue) -> None:
+    def on_queue_unused(self, queue: MemoryQueue) -> None:
         if not self._has_consumers(queue.key):
             self.delete_now(queue)
 
-    def changed_elsewhere(self, key: str) -> None:
+    def on_remote_change(self, key: str) -> None:
         """Handle a change that another node has announced for a queue."""
         if (queue := self.in_memory.get(key)) is not None:
             self._check_consumers(queue)
@@ -360,13 +360,13 @@ class Queues:
                 and queue.claimed.is_set()
                 and (home.born, home.node) > (queue.born, self._directory.me)
             ):
-                self._give_way(queue, f"a newer queue on node {home.node}")
+                self._yield_name(queue, f"a newer queue on node {home.node}")
 
-    def _give_way(self, queue: MemoryQueue, to: str) -> None:
+    def _yield_name(self, queue: MemoryQueue, to: str) -> None:
         _log.warning("amqp queue gives way to another of its name", queue=queue.key, to=to)
         self.delete_now(queue)
 
-    async def _follow_policies(self) -> None:
+    async def _apply_policies(self) -> None:
         """Apply changed policies to the transient queues that this node has or consumes, a few at a time."""
         size = batch_size(self._context.cluster.image.ranked_policies)
         for done, queue in enumerate([*self.in_memory.values(), *self._leased.values()], 1):
@@ -375,7 +375,7 @@ class Queues:
                 if not isinstance(queue, MemoryQueue):
                     queue.declared = declared
                 elif declared != queue.declared:
-                    queue.follow_policy(declared)
+                    queue.apply_policy(declared)
             if done % size == 0:
                 self._directory.routes_version += 1
                 await pause()
@@ -388,10 +388,10 @@ class Queues:
         self._image = image
         if image.virtual_hosts is not before.virtual_hosts:
             for queue in list(self.in_memory.values()):
-                if incarnations.of_virtual_host(image, queue.key) != queue.vhost_incarnation:
+                if incarnations.virtual_host_incarnation(image, queue.key) != queue.vhost_incarnation:
                     self.delete_now(queue)
         if image.ranked_policies is not before.ranked_policies:
-            self._context.spawn(self._follow_policies())
+            self._context.spawn(self._apply_policies())
         if image.topics is before.topics and image.exchanges is before.exchanges:
             return
         for key, topic in list(self._topics.items()):
@@ -403,12 +403,12 @@ class Queues:
                 if (leased := self._leased.get(key)) is not None and not leased.is_gone:
                     leased.end()
             elif record.policy is not topic.policy:
-                topic.follow_policy(record)
+                topic.apply_policy(record)
                 self._directory.routes_version += 1
                 if (leased := self._leased.get(key)) is not None:
                     leased.declared = topic.declared
         for key in [key for key in self.in_memory if key in image.topics]:
-            self._give_way(self.in_memory[key], "a topic")
+            self._yield_name(self.in_memory[key], "a topic")
         self._unbind_from_deleted(before, image)
 
     def _unbind_from_deleted(self, before: MetadataImage, image: MetadataImage) -> None:
@@ -417,15 +417,15 @@ class Queues:
             name
             for name in self._directory.bound_exchanges()
             if name not in image.exchanges
-            or incarnations.of_exchange(image, name) != incarnations.of_exchange(before, name)
+            or incarnations.exchange_incarnation(image, name) != incarnations.exchange_incarnation(before, name)
         }
         for queue in self.in_memory.values() if gone else ():
             for text, incarnation in list(queue.bindings.items()):
                 name = exchange_in(text)
                 # A binding without an incarnation arrived from another node before its exchange did.
-                is_replaced = incarnation not in (None, incarnations.of_exchange(image, name))
+                is_replaced = incarnation not in (None, incarnations.exchange_incarnation(image, name))
                 if name in gone and (is_replaced or name not in image.exchanges):
                     del queue.bindings[text]
                     self._directory.set_binding(queue.key, text, is_bound=False)
                 elif incarnation is None:
-                    queue.bindings[text] = incarnations.of_exchange(image, name)
+                    queue.bindings[text] = incarnations.exchange_incarnation(image, name)

@@ -13,12 +13,12 @@ from raftmq.core.exchanges.router import Router, Step
 from raftmq.core.metadata.cross_protocol_queues import AMQP, was_deleted
 from raftmq.core.metadata.exchanges import ExchangeKind, ExchangeRecord
 from raftmq.errors import QueueFull
-from raftmq.protocols.amqp.declarations import BUILT_IN, DELAYED, comparable, exchange_of, printable
+from raftmq.protocols.amqp.declarations import BUILT_IN, DELAYED, encode_for_matching, exchange_of, printable
 from raftmq.protocols.amqp.queue_registry import CATCH_UP_MS, Queues
 from raftmq.protocols.amqp.queues.queue_interface import Receipt, Target
 from raftmq.protocols.amqp.queues.queued_message import Message
 from raftmq.protocols.amqp.shared_state import PAUSE_S, AmqpContext
-from raftmq.protocols.amqp.transient.cluster_registry import Directory, place_of
+from raftmq.protocols.amqp.transient.cluster_registry import Directory, split_destination
 from raftmq.protocols.amqp.transient.queue import DeadLetterHandler, MemoryQueue
 from raftmq.protocols.amqp.wire.errors import not_found
 from raftmq.protocols.amqp.wire.message_envelope import Envelope
@@ -67,16 +67,16 @@ class DeadLettersOverflow:
         self._route_dead_letter = route_dead_letter
 
     def put(self, envelope: Envelope, body: bytes, receipt: Receipt, delay_ms: int = 0, *, nacks: bool = True) -> None:
-        def ended(target_receipt: Receipt) -> None:
+        def on_receipt(target_receipt: Receipt) -> None:
             is_full = isinstance(target_receipt.error, QueueFull)
             if is_full:
                 self._route_dead_letter(self._key, self.declared, Message(envelope, body), "maxlen")
-            receipt.done(None if is_full and not nacks else target_receipt.error)
+            receipt.complete_part(None if is_full and not nacks else target_receipt.error)
 
         receipt.left += 1
-        target_receipt = Receipt(ended)
+        target_receipt = Receipt(on_receipt)
         self._target.put(envelope, body, target_receipt, delay_ms)
-        target_receipt.done()
+        target_receipt.complete_part()
 
     def put_dead_letter(self, envelope: Envelope, body: bytes, receipt: Receipt, delay_ms: int = 0) -> None:
         """Enqueue a dead letter without reporting a full queue, because each retry would be dead-lettered again."""
@@ -96,7 +96,7 @@ class _Router(Router):
 
     def step(self, name: str, keys: Sequence[str], headers: Mapping[str, list[bytes]]) -> Step:
         exchange = self.exchanges[name]
-        in_memory = [binding for key in keys for binding in self._directory.fitting(exchange, key, headers)]
+        in_memory = [binding for key in keys for binding in self._directory.matching_bindings(exchange, key, headers)]
         if fitting := (*super().step(name, keys, headers).bindings, *in_memory):
             if in_memory and exchange.kind is ExchangeKind.CONSISTENT_HASH:  # the best of both kinds of queues wins
                 fitting = tuple(consistent_hash.choose(exchange, fitting, keys[0], headers))
@@ -119,7 +119,7 @@ class Routes:
         self._directory = directory
         self._queues = queues
         self._router = _Router({}, None, directory)
-        self._known: dict[tuple[str, bytes], Route] = {}
+        self._route_cache: dict[tuple[str, bytes], Route] = {}
         """The cached routes, keyed by the prefix of the virtual host and by the exchange and routing key."""
         self._known_by: tuple[int, int] | None = None
         self._fresh_until_s = 0.0
@@ -131,23 +131,23 @@ class Routes:
             self._router = _Router(exchanges, self._router, self._directory)
         return self._router
 
-    def at_once(self, vhost: VirtualHost, envelope: Envelope, keys: Sequence[str] = ()) -> Route | None:
+    def route_locally(self, vhost: VirtualHost, envelope: Envelope, keys: Sequence[str] = ()) -> Route | None:
         """Return a message's destination queues from this node's metadata, without waiting. Return None if no queue
         matches and that metadata may be stale.
 
         `keys` are additional routing keys.
         """
         known_by = (self._context.cluster.image.version, self._directory.routes_version)
-        if known_by != self._known_by or len(self._known) >= REMEMBERED_MAX:
-            self._known = {}
+        if known_by != self._known_by or len(self._route_cache) >= REMEMBERED_MAX:
+            self._route_cache = {}
             self._known_by = known_by
-        route = None if keys else self._known.get((vhost.prefix, envelope.route))
+        route = None if keys else self._route_cache.get((vhost.prefix, envelope.route))
         route = route or self._route(vhost, envelope, keys)
         if route is not None and (route.targets or asyncio.get_running_loop().time() < self._fresh_until_s):
             return route
         return None
 
-    async def surely(self, vhost: VirtualHost, envelope: Envelope, keys: Sequence[str] = ()) -> Route:
+    async def route_after_refresh(self, vhost: VirtualHost, envelope: Envelope, keys: Sequence[str] = ()) -> Route:
         """Refresh this node's metadata from the controller, and then return a message's destination queues. Raise
         AmqpError if the exchange does not exist.
 
@@ -156,15 +156,15 @@ class Routes:
         """
         cluster = self._context.cluster
         while not await cluster.catch_up(CATCH_UP_MS):
-            if (route := self.at_once(vhost, envelope, keys)) is not None:
+            if (route := self.route_locally(vhost, envelope, keys)) is not None:
                 return route
             await asyncio.sleep(PAUSE_S)
         self._fresh_until_s = asyncio.get_running_loop().time() + FRESH_S
-        if (route := self.at_once(vhost, envelope, keys)) is None:
+        if (route := self.route_locally(vhost, envelope, keys)) is None:
             raise not_found("exchange", envelope.exchange, vhost)
         return route
 
-    def renewed(self, route: Route) -> Route:
+    def refresh_route(self, route: Route) -> Route:
         """Refresh a route by looking up its queues by name again, in case some were deleted or redeclared."""
         return replace(self._to(route.keys, may_delay=route.may_delay), further_keys=route.further_keys)
 
@@ -179,23 +179,23 @@ class Routes:
             route = self._to([vhost.broker_name(key) for key in keys])
             by_headers = False
         elif name in exchanges:
-            route, by_headers = self._through(exchanges, name, keys, envelope)
+            route, by_headers = self._route_through(exchanges, name, keys, envelope)
         elif envelope.exchange in BUILT_IN:  # it is created with its first binding
             route = Route(())
             by_headers = False
         else:
             return None
         if not by_headers and not further_keys:
-            self._known[vhost.prefix, envelope.route] = route
+            self._route_cache[vhost.prefix, envelope.route] = route
         return replace(route, further_keys=tuple(further_keys)) if further_keys and route.may_delay else route
 
-    def _through(
+    def _route_through(
         self, exchanges: Mapping[str, ExchangeRecord], name: str, keys: Sequence[str], envelope: Envelope
     ) -> tuple[Route, bool]:
         """Route a message through the exchange `name`. Return its destination queues, and whether its headers or
         properties took part in choosing them.
         """
-        headers = [(printable(header), comparable(value)) for header, value in envelope.headers.items()]
+        headers = [(printable(header), encode_for_matching(value)) for header, value in envelope.headers.items()]
         hashable = consistent_hash.PROPERTIES.items()
         headers += [
             (names[0], envelope.properties[property_name])
@@ -203,7 +203,7 @@ class Routes:
             if property_name in envelope.properties
         ]
         route = self.router().route(name, keys[0], headers, keys[1:])
-        reached = [topic if (place := place_of(topic)) is None else place[1] for topic in route.topics]
+        reached = [topic if (place := split_destination(topic)) is None else place[1] for topic in route.topics]
         by_headers = any(_uses_headers(exchanges[step.exchange]) for step in route.steps)
         declared = exchange_of(exchanges[name])
         if route.rejection:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from contextlib import suppress
 
-from raftmq.protocols.amqp.connections.connection import Connection
+from raftmq.protocols.amqp.connections.connection import AmqpConnection
 from raftmq.protocols.amqp.node_services import AmqpNode
 from raftmq.protocols.amqp.shared_state import AmqpContext
 from raftmq.protocols.amqp.wire.errors import AmqpError, Code
@@ -21,12 +21,12 @@ class AmqpFrontEnd(FrontEnd):
 
     def __init__(self, context: AmqpContext, connections_max: int) -> None:
         spare = min(REJECTED_MAX, connections_max // 8)
-        self.connections: ConnectionRegistry[Connection] = ConnectionRegistry("amqp", connections_max - spare)
-        self._rejected: ConnectionRegistry[Connection] = ConnectionRegistry("amqp", spare)
+        self.connections: ConnectionRegistry[AmqpConnection] = ConnectionRegistry("amqp", connections_max - spare)
+        self._rejected: ConnectionRegistry[AmqpConnection] = ConnectionRegistry("amqp", spare)
         self.node = AmqpNode(context, on_access_change=self._reauthorize)
 
     def accept(self) -> asyncio.BaseProtocol:
-        return Connection(self.node, self.connections, self._rejected)
+        return AmqpConnection(self.node, self.connections, self._rejected)
 
     def _reauthorize(self) -> None:
         for connection in self.connections:

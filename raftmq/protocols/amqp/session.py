@@ -38,7 +38,7 @@ _USES = (
 )
 
 
-class Session(ClientContext):
+class AmqpSession(ClientContext):
     """The authentication state, virtual host and broker access of one AMQP connection. `caller` is the principal of the
     client's certificate.
     """
@@ -107,7 +107,7 @@ class Session(ClientContext):
         self.vhost = VirtualHost(name)
         if self.vhost != DEFAULT_VHOST:  # It may just have been created, or replaced, through another node.
             await self._context.cluster.catch_up(CATCH_UP_MS)
-        self._vhost_incarnation = incarnations.of_virtual_host(self._context.cluster.image, self.vhost.prefix)
+        self._vhost_incarnation = incarnations.virtual_host_incarnation(self._context.cluster.image, self.vhost.prefix)
         if not self.has_vhost_access:
             raise AmqpError(Code.NOT_ALLOWED, f"vhost {name} not found, or user '{self.login}' has no access to it")
 
@@ -118,7 +118,7 @@ class Session(ClientContext):
         image = self._context.cluster.image
         exists = (
             virtual_hosts.find(image, self.vhost.name) is not None
-            and incarnations.of_virtual_host(image, self.vhost.prefix) == self._vhost_incarnation
+            and incarnations.virtual_host_incarnation(image, self.vhost.prefix) == self._vhost_incarnation
         )
         return exists and (authorizer is None or authorizer.permissions.may_use(self.caller, self.vhost))
 
@@ -148,8 +148,8 @@ class Session(ClientContext):
         ):
             raise PermissionDenied(f"{self.caller} has no read or write permission on any resource")
 
-    def sees(self, resource: Resource, name: str) -> bool:
-        return self.is_secret_name(name) or super().sees(resource, name)
+    def may_see(self, resource: Resource, name: str) -> bool:
+        return self.is_secret_name(name) or super().may_see(resource, name)
 
     def require_counted(self, permission: Permission, *more: Permission) -> None:
         """Check permissions like `require`, and count a denial as a failed call of the first permission's method."""
@@ -168,7 +168,7 @@ class Session(ClientContext):
         try:
             self.require_counted(permission, *more)
         except RaftmqError as error:
-            await self.audited(permission.method, permission.request, _raise(error))
+            await self.with_audit(permission.method, permission.request, _raise(error))
 
     async def change(self, method: Method[RequestT, ResponseT], request: RequestT) -> ResponseT:
         """Make a call that changes the cluster's metadata, and retry it during a failover."""
@@ -178,11 +178,11 @@ class Session(ClientContext):
 
     async def throttle_publish(self, size: int) -> None:
         """Wait until the client's quota allows it to publish `size` bytes."""
-        await self.calls.quotas.until_admitted(self.quota_principal, rpc_methods.PRODUCE, size)
+        await self.calls.quotas.wait_and_charge(self.quota_principal, rpc_methods.PRODUCE, size)
 
     def charge_delivery(self, size: int) -> float:
         """Charge a delivery to the client's quota, and return how many more bytes it allows now."""
-        self.calls.quotas.answered(self.quota_principal, rpc_methods.RECEIVE, size)
+        self.calls.quotas.charge_response(self.quota_principal, rpc_methods.RECEIVE, size)
         return self.calls.quotas.fetch_allowance(self.quota_principal)
 
     async def wait_for_quota(self) -> None:
@@ -196,7 +196,7 @@ async def _raise(error: RaftmqError) -> None:
 def _credentials(mechanism: str, response: bytes) -> tuple[bytes, bytes]:
     if mechanism == PLAIN:
         return parse_plain(response)
-    given = field_tables.table_of(response)
+    given = field_tables.decode_bare_table(response)
     name = given.get("LOGIN")
     password = given.get("PASSWORD")
     if not isinstance(name, str) or not isinstance(password, str):

@@ -70,10 +70,10 @@ class AmqpContext:
         )
         self.log_limiter = LogLimiter()
 
-    def elevated(self, grant: Grant) -> ClientContext:
+    def with_node_permissions(self, grant: Grant) -> ClientContext:
         """Return a context that calls the broker with the node's permissions, for work that belongs to no single
         client."""
-        return ClientContext(self.calls, self.call_counts, leaders=self.leaders).elevated(grant)
+        return ClientContext(self.calls, self.call_counts, leaders=self.leaders).with_node_permissions(grant)
 
     # -- tasks -------------------------------------------------------------------------------------------------------
 
@@ -102,7 +102,7 @@ class AmqpContext:
         """Return the memory for open transactions if `size` more bytes exceed it, and otherwise 0."""
         budget = self.calls.budget
         most = self.limits.produce_memory_bytes
-        most = min(most, budget.allowed // 2) if budget.limit else most
+        most = min(most, budget.allowed_bytes // 2) if budget.limit else most
         return most if budget.by_purpose[Purpose.TRANSACTIONS] > max(most // 2, most - size) else 0
 
     @property
@@ -119,7 +119,7 @@ class AmqpContext:
                 await asyncio.sleep(PAUSE_S)
 
 
-class Progress:
+class OperationCounter:
     """Counts how many operations have begun and how many have finished, so that a caller can wait for all that have
     begun so far. The operations must finish in order.
     """
@@ -129,16 +129,16 @@ class Progress:
         self.ended = 0
         self._changed: asyncio.Event | None = None
 
-    def reach(self, ended: int) -> None:
+    def advance_to(self, ended: int) -> None:
         self.ended = max(ended, self.ended)
         if self._changed is not None:
             self._changed.set()
             self._changed = None
 
-    async def caught_up(self) -> None:
-        await self.reached(self.begun)
+    async def wait_until_caught_up(self) -> None:
+        await self.wait_until(self.begun)
 
-    async def reached(self, wanted: int) -> None:
+    async def wait_until(self, wanted: int) -> None:
         while self.ended < wanted:
             self._changed = self._changed or asyncio.Event()
             await self._changed.wait()

@@ -19,7 +19,7 @@ from raftmq.common.rpc import AnyMethod
 from raftmq.common.virtual_hosts import VirtualHost
 from raftmq.core.metadata import cross_protocol_queues, streams, virtual_hosts
 from raftmq.core.metadata.exchanges import Binding, ExchangeRecord, check_binding
-from raftmq.core.metadata.feature_gates import batch_bytes_max, supported
+from raftmq.core.metadata.feature_gates import batch_bytes_max, supported_settings
 from raftmq.core.metadata.image import TopicRecord
 from raftmq.errors import (
     AlreadyExists,
@@ -42,12 +42,12 @@ from raftmq.protocols.amqp.declarations import (
     exchange_of,
     from_label,
 )
-from raftmq.protocols.amqp.durable.durable_queues import declared_of
+from raftmq.protocols.amqp.durable.durable_queues import effective_declaration
 from raftmq.protocols.amqp.permissions import Permission
 from raftmq.protocols.amqp.queue_registry import CATCH_UP_MS, GENERATED, Queues
 from raftmq.protocols.amqp.queues.leased_delivery import LeasedQueue
 from raftmq.protocols.amqp.queues.queue_interface import Queue
-from raftmq.protocols.amqp.session import Session
+from raftmq.protocols.amqp.session import AmqpSession
 from raftmq.protocols.amqp.shared_state import AmqpContext
 from raftmq.protocols.amqp.transient.cluster_registry import Directory, binding_text
 from raftmq.protocols.amqp.transient.gossip import DirectoryGossip
@@ -72,7 +72,7 @@ class Topology:
     """Implements the queue and exchange methods. They can raise AmqpError or RaftmqError."""
 
     def __init__(self, context: AmqpContext, directory: Directory, gossip: DirectoryGossip, queues: Queues) -> None:
-        self._implicit = context.elevated(privileged_calls.AMQP_IMPLICIT_EXCHANGES)
+        self._implicit = context.with_node_permissions(privileged_calls.AMQP_IMPLICIT_EXCHANGES)
         self._cluster = context.cluster
         self._directory = directory
         self._gossip = gossip
@@ -87,7 +87,7 @@ class Topology:
     # -- queues ------------------------------------------------------------------------------------------------------
 
     async def queue(
-        self, session: Session, name: str, permission: Permission | None, *, only_stream: bool = False
+        self, session: AmqpSession, name: str, permission: Permission | None, *, only_stream: bool = False
     ) -> Queue:
         """Look up an existing queue, and check that the client has `permission` on it. The owner of an exclusive queue
         needs no permission.
@@ -121,7 +121,7 @@ class Topology:
 
     def _topic_without_group(self, key: str) -> TopicRecord | None:
         """Return the topic `key` if it lacks the queue group that its AMQP consumers need. A stream needs none."""
-        topic = None if self._cluster.queue_groups.known(key, GROUP) else self._cluster.image.topics.get(key)
+        topic = None if self._cluster.queue_groups.find_group(key, GROUP) else self._cluster.image.topics.get(key)
         return None if topic is None or streams.is_stream(topic.settings) else topic
 
     def _undeclared_topic(self, key: str) -> TopicRecord | None:
@@ -129,18 +129,18 @@ class Topology:
         topic = self._topic_without_group(key)
         return topic if topic is not None and from_label(topic.settings.amqp_settings) is None else None
 
-    async def declare_queue(self, session: Session, wanted: Declaration) -> Queue:
+    async def declare_queue(self, session: AmqpSession, wanted: Declaration) -> Queue:
         is_named = bool(wanted.name)
         if not is_named:
             wanted = replace(wanted, name=self._queues.generate_name(GENERATED))
         key = session.vhost.broker_name(wanted.name)
         while True:
-            queue = await self._queues.find(key, is_expected=False) if session.sees(Resource.TOPIC, key) else None
+            queue = await self._queues.find(key, is_expected=False) if session.may_see(Resource.TOPIC, key) else None
             if queue is not None and wanted.is_stream and (topic := self._undeclared_topic(key)) is not None:
                 await self._adopt(session, topic, wanted)
                 continue
             if queue is not None and (topic := self._deleted_topic(key)) is not None:
-                await self._redeclare(session, topic, await self._typed(session.vhost, wanted))
+                await self._redeclare(session, topic, await self._with_default_queue_type(session.vhost, wanted))
                 continue
             if queue is not None:
                 _require_unlocked(queue, session, wanted)
@@ -153,26 +153,28 @@ class Topology:
             if not is_named:
                 session.require_any_permission()
             if wanted.is_durable:
-                await self._create_topic(session, key, await self._typed(session.vhost, wanted))
+                await self._create_topic(session, key, await self._with_default_queue_type(session.vhost, wanted))
             elif key not in self._queues.in_memory:
                 created = self._queues.add(key, wanted, session if wanted.exclusive else None)
-                if await self._queues.claim(created):
+                if await self._queues.claim_name(created):
                     return created
                 await asyncio.sleep(random.uniform(0.005, 0.05))  # a competing node may withdraw too
 
-    async def _typed(self, vhost: VirtualHost, wanted: Declaration) -> Declaration:
+    async def _with_default_queue_type(self, vhost: VirtualHost, wanted: Declaration) -> Declaration:
         """Apply the default queue type, which may just have been set through another node."""
         if "x-queue-type" not in wanted.arguments:
             await self._cluster.catch_up(CATCH_UP_MS)
         return declarations.with_default_type(wanted, virtual_hosts.default_queue_type(self._cluster.image, vhost))
 
-    async def _create_topic(self, session: Session, key: str, wanted: Declaration) -> None:
+    async def _create_topic(self, session: AmqpSession, key: str, wanted: Declaration) -> None:
         request = queue_creation(key, wanted, self._cluster.image.cluster_version)
         with suppress(AlreadyExists):  # then it is compared with what was declared
-            await session.elevated(privileged_calls.AMQP_DECLARE_QUEUE).change(rpc_methods.CREATE_TOPIC, request)
+            await session.with_node_permissions(privileged_calls.AMQP_DECLARE_QUEUE).change(
+                rpc_methods.CREATE_TOPIC, request
+            )
         await self._wait_for_propagation()
 
-    async def _create_group_early(self, session: Session, key: str) -> None:
+    async def _create_group_early(self, session: AmqpSession, key: str) -> None:
         """Create a topic's AMQP work queue (queue group "amqp") now, instead of when the first AMQP consumer arrives.
         This is needed if the topic could otherwise delete messages once consumers of other protocols have acknowledged
         them.
@@ -185,24 +187,26 @@ class Topology:
             if session.may(permission.method, permission.request):
                 await self._join(session, key)
 
-    async def _join(self, session: Session, key: str) -> None:
+    async def _join(self, session: AmqpSession, key: str) -> None:
         """Make an existing topic consumable as an AMQP queue, by creating its work queue (queue group) "amqp"."""
         if self._topic_without_group(key) is None:
             return
         await self._cluster.catch_up(CATCH_UP_MS)
         if (topic := self._topic_without_group(key)) is not None and not self._deleted_topic(key):
-            await self._set_group(session, topic, declared_of(topic).original)
+            await self._set_group(session, topic, effective_declaration(topic).original)
             await self._wait_for_propagation()
 
-    async def _set_group(self, session: Session, topic: TopicRecord, declared: Declaration) -> None:
+    async def _set_group(self, session: AmqpSession, topic: TopicRecord, declared: Declaration) -> None:
         is_own = cross_protocol_queues.was_created_by(topic, GROUP)
         wanted = declarations.group_settings(declared, session.vhost) if is_own else QueueSettings()
         image = self._cluster.image
-        settings = cross_protocol_queues.joining_settings(image, topic, GROUP, supported(wanted, image.cluster_version))
+        settings = cross_protocol_queues.joining_settings(
+            image, topic, GROUP, supported_settings(wanted, image.cluster_version)
+        )
         request = queue_pb2.SetGroupRequest(topic=topic.name, group=GROUP, settings=settings_to_proto(settings))
-        await session.elevated(privileged_calls.AMQP_DECLARE_QUEUE).change(rpc_methods.SET_GROUP, request)
+        await session.with_node_permissions(privileged_calls.AMQP_DECLARE_QUEUE).change(rpc_methods.SET_GROUP, request)
 
-    async def _redeclare(self, session: Session, topic: TopicRecord, wanted: Declaration) -> None:
+    async def _redeclare(self, session: AmqpSession, topic: TopicRecord, wanted: Declaration) -> None:
         """Recreate a deleted AMQP queue whose underlying topic still exists.
 
         The tombstone is removed last. Until then the queue does not exist for clients, so no publish is confirmed
@@ -217,7 +221,7 @@ class Topology:
         if "x-expires" in wanted.arguments and is_claimed:
             queue = resource_name("queue", wanted.name, session.vhost)
             raise precondition_failed(f"invalid arg 'x-expires' for {queue}: other protocols use this queue")
-        elevated = session.elevated(privileged_calls.AMQP_DECLARE_QUEUE)
+        elevated = session.with_node_permissions(privileged_calls.AMQP_DECLARE_QUEUE)
         await self._set_group(session, topic, wanted)
         await self._wait_for_propagation()
         await elevated.change(rpc_methods.DESCRIBE_GROUP, queue_pb2.DescribeGroupRequest(topic=topic.name, group=GROUP))
@@ -230,7 +234,7 @@ class Topology:
             await elevated.change(rpc_methods.ALTER_TOPIC, request)
         await self._wait_for_propagation()
 
-    async def _adopt(self, session: Session, topic: TopicRecord, wanted: Declaration) -> None:
+    async def _adopt(self, session: AmqpSession, topic: TopicRecord, wanted: Declaration) -> None:
         """Make an existing topic a stream.
 
         If the topic was created for a deleted AMQP queue or stream, the new one starts empty and sets the retention.
@@ -240,7 +244,7 @@ class Topology:
         rejection = f"cannot declare {resource_name('stream', wanted.name, session.vhost)}: a topic has this name, and"
         if cross_protocol_queues.needs_group_at_once(self._cluster.image, topic):
             raise precondition_failed(f"{rejection} its records are removed when they are acknowledged")
-        elevated = session.elevated(privileged_calls.AMQP_DECLARE_QUEUE)
+        elevated = session.with_node_permissions(privileged_calls.AMQP_DECLARE_QUEUE)
         request = admin_pb2.AlterTopicRequest(name=topic.name, expected_version=topic.version)
         if cross_protocol_queues.was_left_by_amqp(topic):
             listing = broker_pb2.ListOffsetsRequest(topic=topic.name, topic_id=topic.topic_id, partitions=[0])
@@ -255,7 +259,7 @@ class Topology:
             await elevated.change(rpc_methods.ALTER_TOPIC, request)
         await self._wait_for_propagation()
 
-    async def purge_queue(self, session: Session, name: str) -> int:
+    async def purge_queue(self, session: AmqpSession, name: str) -> int:
         """Remove the messages that are ready for AMQP consumers, and return their number."""
         queue = await self.queue(session, name, permissions.to_delete(session.vhost.broker_name(name)))
         if queue.key not in self._cluster.image.topics or queue.declared.is_stream:
@@ -267,9 +271,9 @@ class Topology:
             described = resource_name("queue", name, session.vhost)
             raise precondition_failed(f"cannot purge {described}: only clients of other protocols consume it")
         await self._join(session, queue.key)
-        return await session.audited(permission.method, permission.request, queue.purge())
+        return await session.with_audit(permission.method, permission.request, queue.purge())
 
-    async def delete_queue(self, session: Session, name: str, *, if_unused: bool, if_empty: bool) -> int:
+    async def delete_queue(self, session: AmqpSession, name: str, *, if_unused: bool, if_empty: bool) -> int:
         """Delete a queue, and return its message count. Deleting a missing queue succeeds.
 
         The conditions and the count concern only AMQP consumers, because the controller keeps what others need.
@@ -293,7 +297,7 @@ class Topology:
             await self._delete(session, queue)
         return left
 
-    async def _delete(self, session: Session, queue: Queue) -> None:
+    async def _delete(self, session: AmqpSession, queue: Queue) -> None:
         if isinstance(queue, MemoryQueue):
             await self._queues.delete(queue)
         elif (remote := _remote(queue)) is not None:
@@ -306,7 +310,7 @@ class Topology:
             with suppress(UnknownTopic):
                 await session.change(rpc_methods.DELETE_TOPIC, request)
             await self._wait_for_propagation()
-            await self.unbound(sources)
+            await self.delete_unbound_exchanges(sources)
 
     # -- exchanges ---------------------------------------------------------------------------------------------------
 
@@ -315,7 +319,7 @@ class Topology:
             await self._cluster.catch_up(CATCH_UP_MS)
         return self._cluster.image.exchanges.get(key)
 
-    async def _present(self, vhost: VirtualHost, name: str) -> ExchangeRecord:
+    async def _require_exchange(self, vhost: VirtualHost, name: str) -> ExchangeRecord:
         """Return an existing exchange. RabbitMQ's built-in exchanges are created on first use."""
         _require_named(name)
         key = vhost.broker_name(name)
@@ -330,21 +334,21 @@ class Topology:
             raise not_found("exchange", name, vhost)
         return exchange
 
-    async def require_exchange(self, session: Session, name: str) -> None:
+    async def require_exchange(self, session: AmqpSession, name: str) -> None:
         session.authorize(
             rpc_methods.TRACE_ROUTE, exchanges_pb2.TraceRouteRequest(exchange=session.vhost.broker_name(name))
         )
         if name not in BUILT_IN:
-            await self._present(session.vhost, name)
+            await self._require_exchange(session.vhost, name)
 
-    async def declare_exchange(self, session: Session, wanted: Declaration) -> None:
+    async def declare_exchange(self, session: AmqpSession, wanted: Declaration) -> None:
         _require_named(wanted.name)
         key = session.vhost.broker_name(wanted.name)
         exchanges = self._cluster.image.exchanges
         if wanted.name in BUILT_IN:
             declarations.expect_same(Declaration(wanted.name, type=BUILT_IN[wanted.name]), wanted, session.vhost)
             return
-        if key not in exchanges or not session.sees(Resource.EXCHANGE, key):
+        if key not in exchanges or not session.may_see(Resource.EXCHANGE, key):
             if wanted.name.startswith(_RESERVED):
                 raise AmqpError(Code.ACCESS_REFUSED, f"exchange name '{wanted.name}' contains reserved prefix 'amq.*'")
             request = _request(key, wanted)
@@ -356,13 +360,13 @@ class Topology:
             with suppress(AlreadyExists):
                 await session.change(rpc_methods.DECLARE_EXCHANGE, request)
             await self._wait_for_propagation()
-        present = await self._present(session.vhost, wanted.name)
+        present = await self._require_exchange(session.vhost, wanted.name)
         existing = exchange_of(present)
         if from_label(present.label) is None:  # it was created through another protocol, so only its type is compared
             existing = replace(wanted, type=existing.type)
         declarations.expect_same(existing, wanted, session.vhost)
 
-    async def delete_exchange(self, session: Session, name: str, *, if_unused: bool) -> None:
+    async def delete_exchange(self, session: AmqpSession, name: str, *, if_unused: bool) -> None:
         _require_named(name)
         if name.startswith(_RESERVED):
             raise AmqpError(
@@ -379,7 +383,7 @@ class Topology:
         with suppress(UnknownExchange):
             await session.change(rpc_methods.DELETE_EXCHANGE, request)
         await self._wait_for_propagation()
-        await self.unbound(sources)
+        await self.delete_unbound_exchanges(sources)
 
     def _has_bindings(self, exchange: ExchangeRecord) -> bool:
         return bool(exchange.bindings) or self._directory.has_bindings(exchange.name)
@@ -390,7 +394,7 @@ class Topology:
             source for source, binding in self._cluster.image.ways.get((topic, exchange), ()) if binding is not None
         ]
 
-    async def unbound(self, exchanges: Iterable[str]) -> None:
+    async def delete_unbound_exchanges(self, exchanges: Iterable[str]) -> None:
         """Delete the auto-delete exchanges among `exchanges` that have lost their last binding.
 
         Errors are ignored, because an exchange that remains does no harm.
@@ -409,7 +413,7 @@ class Topology:
 
     # -- bindings ----------------------------------------------------------------------------------------------------
 
-    async def bind(self, session: Session, request: _BindingRequest, *, to_queue: bool, is_bound: bool) -> None:
+    async def bind(self, session: AmqpSession, request: _BindingRequest, *, to_queue: bool, is_bound: bool) -> None:
         """Add or remove the binding from `request.source` to `request.name`.
 
         Unbinding succeeds even if the binding, the queue or the exchange does not exist.
@@ -430,14 +434,14 @@ class Topology:
         await session.require_audited(Permission(method, change))
         try:
             queue = await self.queue(session, request.name, None) if to_queue else None
-            source = await self._present(session.vhost, request.source)
+            source = await self._require_exchange(session.vhost, request.source)
             if queue is None:
-                await self._present(session.vhost, request.name)
+                await self._require_exchange(session.vhost, request.name)
         except AmqpError as error:
             if is_bound or error.code is not Code.NOT_FOUND:
                 raise
             return
-        binding = _binding(source, request.key, request.arguments, key, to_queue=to_queue)
+        binding = _build_binding(source, request.key, request.arguments, key, to_queue=to_queue)
         if isinstance(queue, MemoryQueue):
             await self._queues.bind(queue, binding_text(source.name, binding), is_bound=is_bound)
         elif queue is not None and (remote := _remote(queue)) is not None:
@@ -449,7 +453,7 @@ class Topology:
             with suppress(UnknownBinding):
                 await session.change(method, change)
             await self._wait_for_propagation()
-            await self.unbound(() if is_bound else [source.name])
+            await self.delete_unbound_exchanges(() if is_bound else [source.name])
 
 
 def queue_creation(key: str, wanted: Declaration, cluster_version: int) -> admin_pb2.CreateTopicRequest:
@@ -460,14 +464,16 @@ def queue_creation(key: str, wanted: Declaration, cluster_version: int) -> admin
     if wanted.is_stream:
         TOPIC_SETTINGS.write(wanted.retention, request)
         return request
-    settings = supported(declarations.group_settings(wanted, VirtualHost.containing(key)), cluster_version)
+    settings = supported_settings(
+        declarations.group_settings(wanted, VirtualHost.from_broker_name(key)), cluster_version
+    )
     request.queue_groups.add(name=GROUP, settings=settings_to_proto(settings))
     if life_ms := wanted.arguments.get("x-expires"):
         request.unused.FromMilliseconds(life_ms)
     return request
 
 
-def _binding(source: ExchangeRecord, key: str, arguments: Table, to: str, *, to_queue: bool) -> Binding:
+def _build_binding(source: ExchangeRecord, key: str, arguments: Table, to: str, *, to_queue: bool) -> Binding:
     topic, exchange = (to, "") if to_queue else ("", to)
     binding = declarations.binding_of(source.kind, key, arguments, topic=topic, exchange=exchange)
     check_binding(source, binding)
@@ -490,7 +496,7 @@ def _declare_permissions(key: str, declared: Declaration) -> list[Permission]:
     """
     required = [
         permissions.to_create(key, is_durable=declared.is_durable),
-        *_dead_letter_permissions(VirtualHost.containing(key), declared),
+        *_dead_letter_permissions(VirtualHost.from_broker_name(key), declared),
     ]
     if declared.is_durable and "x-expires" in declared.arguments:
         required.append(permissions.to_delete(key))
@@ -515,7 +521,7 @@ def _require_named(exchange: str) -> None:
         raise AmqpError(Code.ACCESS_REFUSED, "operation not permitted on the default exchange")
 
 
-def _require_unlocked(queue: Queue, session: Session, wanted: Declaration | None = None) -> None:
+def _require_unlocked(queue: Queue, session: AmqpSession, wanted: Declaration | None = None) -> None:
     if queue.owner not in (None, session) or (wanted is not None and wanted.exclusive != queue.declared.exclusive):
         raise AmqpError(
             Code.RESOURCE_LOCKED,

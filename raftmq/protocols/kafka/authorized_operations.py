@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from enum import IntEnum
 
 from raftmq.common.auth.acl_rules import ALL_OPERATIONS, Operation, Resource
-from raftmq.protocols.kafka.session import Session
+from raftmq.protocols.kafka.session import KafkaSession
 
 NOT_REQUESTED = -(2**31)
 """The value of such a field if the client has not asked for it."""
@@ -47,7 +47,7 @@ _NEEDS: Mapping[Resource, Mapping[AclOperation, Operation]] = {
 """The permission that each of Kafka's operations needs here."""
 
 
-def authorized_operations(session: Session, resource: Resource, name: str = "", *, requested: bool) -> int:
+def authorized_operations(session: KafkaSession, resource: Resource, name: str = "", *, requested: bool) -> int:
     """Return the operations that the client may perform on a resource. Nothing is written to the audit log."""
     if not requested:
         return NOT_REQUESTED

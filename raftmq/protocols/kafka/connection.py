@@ -26,7 +26,7 @@ from raftmq.node.scheduling.memory_budget import MemoryBudget, Purpose, Reservat
 from raftmq.node.scheduling.scheduler import Flow, WorkClass, continue_as, must_pause, pause
 from raftmq.protocols.connection_stats import TransportActivity
 from raftmq.protocols.kafka.request_handler import Encoded, Handler, RequestHandler
-from raftmq.protocols.kafka.session import Session
+from raftmq.protocols.kafka.session import KafkaSession
 from raftmq.protocols.kafka.wire.api_keys import ApiKey
 from raftmq.protocols.kafka.wire.encoding import Malformed
 from raftmq.protocols.kafka.wire.errors import CloseConnection
@@ -78,7 +78,7 @@ class KafkaServer(FrontEnd):
         connections_max: int,
         budget: MemoryBudget,
         counts: CallCounts,
-        check: Callable[[Session], Awaitable[None]],
+        check: Callable[[KafkaSession], Awaitable[None]],
     ) -> None:
         self.connections: ConnectionRegistry[_Connection] = ConnectionRegistry("kafka", connections_max)
         self.request_handler = RequestHandler(handlers, check)
@@ -89,7 +89,7 @@ class KafkaServer(FrontEnd):
         self._log_limiter = LogLimiter()
 
     def accept(self) -> asyncio.BaseProtocol:
-        return asyncio.StreamReaderProtocol(asyncio.StreamReader(limit=CHUNK_BYTES), self._connected)
+        return asyncio.StreamReaderProtocol(asyncio.StreamReader(limit=CHUNK_BYTES), self._on_connection)
 
     async def close(self, grace_s: float) -> None:
         if self.connections:
@@ -99,9 +99,9 @@ class KafkaServer(FrontEnd):
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
 
-    async def _connected(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def _on_connection(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         peer = peer_of(writer.transport)
-        session = Session(self._calls, self._counts, peer.host, peer.caller)
+        session = KafkaSession(self._calls, self._counts, peer.host, peer.caller)
         session.accepts_passwords = peer.accepts_passwords
         client_address.set(peer.host)  # for the audit log; the tasks of this connection inherit it
         connection = _Connection(self, session, reader, writer)
@@ -114,12 +114,12 @@ class KafkaServer(FrontEnd):
             session.close()
             writer.close()
 
-    def log_closed(self, session: Session, reason: str) -> None:
+    def log_closed(self, session: KafkaSession, reason: str) -> None:
         """Log why a connection was closed, at most once a minute for each host and reason."""
         if self._log_limiter.should_log(session.host, reason):
             _log.info("kafka connection closed", client=session.client_id, host=session.host, reason=reason)
 
-    def request_bytes_max(self, session: Session) -> int:
+    def request_bytes_max(self, session: KafkaSession) -> int:
         if session.is_admitted:
             return self._max_request_bytes
         return TOKEN_REQUEST_BYTES_MAX if session.mechanism == OAUTHBEARER else UNAUTHENTICATED_BYTES
@@ -129,7 +129,7 @@ class _Connection:
     """One client's connection. It is created in the task that serves it."""
 
     def __init__(
-        self, server: KafkaServer, session: Session, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
+        self, server: KafkaServer, session: KafkaSession, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     ) -> None:
         task = asyncio.current_task()
         assert task is not None
@@ -216,7 +216,7 @@ class _Connection:
         handling = self._server.request_handler.handle(frame, self._session)
         response = asyncio.create_task(self._flow.task(handling, work_class), name="kafka-request")
         self._in_flight.add(response)
-        response.add_done_callback(partial(self._ended, memory))
+        response.add_done_callback(partial(self._on_response_done, memory))
         self._unsent += 1
         try:
             await self._responses.put(response)
@@ -224,7 +224,7 @@ class _Connection:
             response.cancel()
             raise
 
-    def _ended(self, memory: Reservation, response: asyncio.Task[Encoded | None]) -> None:
+    def _on_response_done(self, memory: Reservation, response: asyncio.Task[Encoded | None]) -> None:
         self._in_flight.discard(response)
         memory.release()
 

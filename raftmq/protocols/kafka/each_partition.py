@@ -6,14 +6,14 @@ import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any
 
-from raftmq.node.scheduling.scheduler import paced
+from raftmq.node.scheduling.scheduler import iterate_with_pauses
 from raftmq.protocols.kafka.session import Response
 
 AT_ONCE = 1_000
 """The number of a request's partitions that start together."""
 
 
-async def each_partition(
+async def map_partitions(
     topics: Sequence[Any] | None,
     partitions: str,
     work: Callable[[str, Any], Awaitable[Response]],
@@ -32,7 +32,7 @@ async def each_partition(
         results = [await work(*wanted[0])]
     else:
         results = []
-        async for begin in paced(range(0, len(wanted), AT_ONCE)):
+        async for begin in iterate_with_pauses(range(0, len(wanted), AT_ONCE)):
             results += await asyncio.gather(*(work(topic, part) for topic, part in wanted[begin : begin + AT_ONCE]))
     done = iter(results)
     return [{name: topic, responses: [next(done) for _ in parts]} for topic, parts in named]

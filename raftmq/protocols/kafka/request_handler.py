@@ -15,7 +15,7 @@ from typing import Any
 from raftmq.errors import Unauthenticated
 from raftmq.node.scheduling.scheduler import OVERLOADED_S, collect_wait_s
 from raftmq.protocols.kafka.fetch.repeated_fetch import KEPT_BYTES, RepeatedFetch
-from raftmq.protocols.kafka.session import Session
+from raftmq.protocols.kafka.session import KafkaSession
 from raftmq.protocols.kafka.wire.api_keys import Api, ApiKey
 from raftmq.protocols.kafka.wire.encoding import Malformed, skip_tags
 from raftmq.protocols.kafka.wire.errors import ErrorCode
@@ -38,7 +38,7 @@ _FRAME = struct.Struct(">ii")
 _SIZE = struct.Struct(">i")
 
 
-def _feature(low: int, high: int) -> bytes:
+def _encode_features(low: int, high: int) -> bytes:
     """Encode a feature list for the ApiVersions response, whose only entry is ``transaction.version`` with the levels
     `low` and `high`.
     """
@@ -46,14 +46,14 @@ def _feature(low: int, high: int) -> bytes:
     return bytes([2, len(name) + 1]) + name + struct.pack(">hhx", low, high)
 
 
-_TAGGED = (_feature(1, 2), bytes(8), _feature(2, 2))
+_TAGGED = (_encode_features(1, 2), bytes(8), _encode_features(2, 2))
 """The tagged fields of ApiVersions: the supported features, their epoch and the finalized ones. See ``transactions``.
 """
 _FEATURES = bytes([len(_TAGGED)]) + b"".join(bytes([tag, len(data)]) + data for tag, data in enumerate(_TAGGED))
 
 Encoded = bytes | list[bytes]
 """The bytes of a response, whole or in pieces."""
-Handler = Callable[[Any, int, Session], Awaitable[Mapping[str, Any] | None]]
+Handler = Callable[[Any, int, KafkaSession], Awaitable[Mapping[str, Any] | None]]
 """A function from (request, version, session) to the fields of the response, or to None if there is no response."""
 
 
@@ -63,12 +63,12 @@ class RequestHandler:
     def __init__(
         self,
         handlers: Mapping[ApiKey, Handler],
-        check: Callable[[Session], Awaitable[None]],
+        check: Callable[[KafkaSession], Awaitable[None]],
     ) -> None:
         self._handlers = handlers
         self._check = check
 
-    async def handle(self, frame: bytes, session: Session) -> Encoded | None:
+    async def handle(self, frame: bytes, session: KafkaSession) -> Encoded | None:
         """Return the length-prefixed response, or None if the request wants none.
 
         Malformed, Unauthenticated and CloseConnection, which this can raise, close the connection.
@@ -79,11 +79,11 @@ class RequestHandler:
             key, version, correlation, size = _HEADER.unpack_from(frame)
             at = _HEADER.size + max(size, 0)
             api = APIS.get(key)
-            if api is None or not api.offers(version) or at > len(frame):
+            if api is None or not api.supports_version(version) or at > len(frame):
                 if api is None or key != ApiKey.API_VERSIONS or at > len(frame):
                     raise Malformed(f"version {version} of API key {key} is not supported")
                 # Clients try their newest version first, and then one that this response offers.
-                return _framed(api, 0, correlation, _api_versions(ErrorCode.UNSUPPORTED_VERSION))
+                return _frame_response(api, 0, correlation, _api_versions(ErrorCode.UNSUPPORTED_VERSION))
             if key not in _BEFORE_LOGIN:
                 async with session.checking:
                     await self._check(session)
@@ -104,7 +104,7 @@ class RequestHandler:
         if session.flow is not None:
             session.flow.set_user(session.quota_principal)
         if key == ApiKey.API_VERSIONS:
-            return _framed(api, version, correlation, _api_versions(ErrorCode.NONE))
+            return _frame_response(api, version, correlation, _api_versions(ErrorCode.NONE))
         try:
             response = await self._handlers[api.key](request, version, session)
         except ValueError as error:
@@ -115,9 +115,9 @@ class RequestHandler:
             return None
         if collect_wait_s() >= OVERLOADED_S and key in _THROTTLED:
             response = {**response, "throttle_time_ms": THROTTLE_MS}
-        return _framed(api, version, correlation, response, repeated)
+        return _frame_response(api, version, correlation, response, repeated)
 
-    async def _handle_sasl(self, message: bytes, session: Session) -> bytes:
+    async def _handle_sasl(self, message: bytes, session: KafkaSession) -> bytes:
         """Handle a raw SASL message, as clients send them after a handshake of version 0."""
         request = SimpleNamespace(auth_bytes=message)
         response = await self._handlers[ApiKey.SASL_AUTHENTICATE](request, 0, session)
@@ -133,7 +133,7 @@ def _api_versions(code: ErrorCode) -> Mapping[str, Any]:
     return {"error_code": code, "api_keys": offered}
 
 
-def _framed(
+def _frame_response(
     api: Api, version: int, correlation: int, response: Mapping[str, Any], repeated: RepeatedFetch | None = None
 ) -> Encoded:
     is_flexible = api.is_flexible(version)

@@ -17,7 +17,7 @@ from raftmq.common.auth.scram import MECHANISMS
 from raftmq.errors import RaftmqError
 from raftmq.node.broker.dispatch.deadlines import CallContext
 from raftmq.node.broker.metadata_view import MetadataView
-from raftmq.protocols.kafka.session import Response, Session
+from raftmq.protocols.kafka.session import KafkaSession, Response
 from raftmq.protocols.kafka.wire.errors import CloseConnection, ErrorCode
 from raftmq.protocols.sasl import OAUTHBEARER, PLAIN, parse_oauthbearer, parse_plain
 
@@ -36,7 +36,9 @@ class SaslHandlers:
         self._view = view
         self._authenticator = authenticator
 
-    async def sasl_handshake(self, request: request_types.SaslHandshake, version: int, session: Session) -> Response:
+    async def sasl_handshake(
+        self, request: request_types.SaslHandshake, version: int, session: KafkaSession
+    ) -> Response:
         mechanisms = [*MECHANISMS, PLAIN] if session.accepts_passwords else [*MECHANISMS]
         if session.accepts_passwords and self._authenticator.accepts_tokens:  # A token is as secret as a password.
             mechanisms.append(OAUTHBEARER)
@@ -48,7 +50,7 @@ class SaslHandlers:
         return {"error_code": code, "mechanisms": mechanisms}
 
     async def sasl_authenticate(
-        self, request: request_types.SaslAuthenticate, _version: int, session: Session
+        self, request: request_types.SaslAuthenticate, _version: int, session: KafkaSession
     ) -> Response:
         """Process the client's next message in the exchange that the handshake has begun."""
         try:
@@ -57,12 +59,12 @@ class SaslHandlers:
                     "SaslHandshake must be sent before SaslAuthenticate", ErrorCode.ILLEGAL_SASL_STATE
                 )
             if session.mechanism == PLAIN:
-                response, login = b"", await self._by_password(request.auth_bytes, session)
+                response, login = b"", await self._authenticate_password(request.auth_bytes, session)
             elif session.mechanism == OAUTHBEARER:
                 token, name = parse_oauthbearer(request.auth_bytes)
                 response, login = b"", await self._authenticator.sign_in_by_token(token, name, session.host)
             elif session.login is None:
-                await self._until_users_known(session)
+                await self._wait_for_users(session)
                 challenge, session.login = self._authenticator.begin(
                     session.mechanism, request.auth_bytes, session.host
                 )
@@ -80,22 +82,22 @@ class SaslHandlers:
         session.caller, session.authorization = login.caller, f"Bearer {login.token}"
         return {"auth_bytes": response, "session_lifetime_ms": self._authenticator.remaining_ms(login)}
 
-    async def _until_users_known(self, session: Session) -> None:
+    async def _wait_for_users(self, session: KafkaSession) -> None:
         """Wait for the current users, so that one who was just added through another node can log in here at once.
 
         Raises NotReady if this node has just started and has not received them.
         """
-        await self._view.until_replayed(CallContext.starting(WAIT_MS, session.caller))
+        await self._view.wait_until_replayed(CallContext.for_new_call(WAIT_MS, session.caller))
         await self._view.controller.catch_up(CATCH_UP_MS)
 
-    async def _by_password(self, message: bytes, session: Session) -> SignedIn:
+    async def _authenticate_password(self, message: bytes, session: KafkaSession) -> SignedIn:
         credential = b":".join(parse_plain(message))
-        await self._until_users_known(session)
+        await self._wait_for_users(session)
         return await self._authenticator.sign_in_by_password(
             credential, session.host, is_encrypted=session.accepts_passwords
         )
 
-    async def check(self, session: Session) -> None:
+    async def check(self, session: KafkaSession) -> None:
         """Raise Unauthenticated if the connection's login has expired or was revoked."""
         if session.authorization:
             session.caller = await self._authenticator.identify(

@@ -8,7 +8,7 @@ from collections.abc import Callable, Mapping
 from raftmq.common.aligned_timers import next_turn
 from raftmq.common.ids import NodeId
 from raftmq.config import NodeConfig
-from raftmq.node.background_tasks import supervised
+from raftmq.node.background_tasks import start_supervised
 from raftmq.node.broker import CallDispatcher
 from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.coordinator.group_coordinator import Coordinator
@@ -185,7 +185,7 @@ class KafkaFrontEnd(KafkaServer):
         )
 
     def start(self) -> None:
-        self._upkeep = supervised(self._handlers.run(), "kafka-groups")
+        self._upkeep = start_supervised(self._handlers.run(), "kafka-groups")
 
     async def close(self, grace_s: float) -> None:
         self._handlers.share_sessions.is_stopping = True

@@ -13,10 +13,10 @@ from dataclasses import replace
 from typing import Any
 
 from raftmq.common.frozen_dataclass import frozen
-from raftmq.core.metadata.feature_gates import CLUSTER_VERSION, supported
+from raftmq.core.metadata.feature_gates import CLUSTER_VERSION, supported_settings
 from raftmq.core.metadata.image import MetadataImage, TopicRecord
 from raftmq.core.metadata.queue_groups import QueueGroupRecord, find
-from raftmq.protocols.sqs.errors import SqsError, invalid, shown
+from raftmq.protocols.sqs.errors import SqsError, format_value, invalid_parameter_error
 from raftmq.protocols.sqs.request_parameters import json_object
 from raftmq.protocols.sqs.stored_attributes import DELAY_S_MAX, MESSAGE_BYTES_MAX, WAIT_S_MAX, Label, label_of
 from raftmq.settings import LEASE_MS_MAX, LEASE_MS_MIN, QueueSettings
@@ -184,11 +184,13 @@ def topic_limits(topic: TopicRecord, settings: QueueSettings) -> dict[str, int]:
 def check_topic_limits(topic: TopicRecord, settings: QueueSettings, given: Mapping[str, str]) -> None:
     """Raise SqsError if one of the attributes in `given` exceeds the limit of the queue's underlying topic."""
     for name, limit in topic_limits(topic, settings).items():
-        if name in given and _number(name, given[name]) > limit:
-            raise _bad(name, f"The topic of this queue allows at most {limit}: change that with 'raftmq topic alter'.")
+        if name in given and _parse_number(name, given[name]) > limit:
+            raise _invalid_attribute_error(
+                name, f"The topic of this queue allows at most {limit}: change that with 'raftmq topic alter'."
+            )
 
 
-def changed(
+def apply_attributes(
     settings: QueueSettings, label: Label, given: Mapping[str, str], cluster_version: int = CLUSTER_VERSION
 ) -> tuple[QueueSettings, Label]:
     """Apply the SQS attributes `given`. Return the new raftmq queue settings, and the new `label`, which stores the
@@ -199,49 +201,53 @@ def changed(
     for spelled, value in given.items():
         name = spelled.strip()
         if name == "VisibilityTimeout":
-            settings = replace(settings, lease_ms=lease_ms_of(_number(name, value)))
+            settings = replace(settings, lease_ms=lease_ms_of(_parse_number(name, value)))
         elif name == "MessageRetentionPeriod":
-            settings = replace(settings, message_ttl_ms=_number(name, value) * 1000)
+            settings = replace(settings, message_ttl_ms=_parse_number(name, value) * 1000)
         elif name == "DelaySeconds":
-            settings = supported(replace(settings, delay_ms=_number(name, value) * 1000), cluster_version)
-            label = label.model_copy(update={"delay_s": 0 if settings.delay_ms else _number(name, value)})
+            settings = supported_settings(
+                replace(settings, delay_ms=_parse_number(name, value) * 1000), cluster_version
+            )
+            label = label.model_copy(update={"delay_s": 0 if settings.delay_ms else _parse_number(name, value)})
         elif name == "RedrivePolicy":
             settings = _with_redrive(settings, value)
             label = label.model_copy(update={"suspended_receives": 0})
         elif name in _IN_LABEL:
-            label = label.model_copy(update={_IN_LABEL[name]: _number(name, value)})
+            label = label.model_copy(update={_IN_LABEL[name]: _parse_number(name, value)})
         else:
-            texts = label.texts | {name: _text(name, value, is_fifo=settings.ordered_by_key)}
+            texts = label.texts | {name: _validate_text(name, value, is_fifo=settings.ordered_by_key)}
             label = label.model_copy(update={"texts": {name: text for name, text in texts.items() if text}})
     if label.partitions > 1 and "DeduplicationScope" not in label.texts:
-        raise _bad("DeduplicationScope", "It must be messageGroup, because this queue has several partitions.")
-    return supported(settings, cluster_version), label
+        raise _invalid_attribute_error(
+            "DeduplicationScope", "It must be messageGroup, because this queue has several partitions."
+        )
+    return supported_settings(settings, cluster_version), label
 
 
-def _bad(name: str, reason: str = "") -> SqsError:
+def _invalid_attribute_error(name: str, reason: str = "") -> SqsError:
     return SqsError(
         "InvalidAttributeValue", f"Invalid value for the parameter {name}.{reason and f' Reason: {reason}'}"
     )
 
 
-def unknown(name: str) -> SqsError:
-    return SqsError("InvalidAttributeName", f"Unknown Attribute {shown(name)}.")
+def unknown_attribute_error(name: str) -> SqsError:
+    return SqsError("InvalidAttributeName", f"Unknown Attribute {format_value(name)}.")
 
 
-def _whole(value: object, low: int, high: int) -> int | None:
+def _integer_in_range(value: object, low: int, high: int) -> int | None:
     """Return `value` as an integer, or None unless it is a number in this range or the text of one."""
     if isinstance(value, str) and re.fullmatch("[0-9]{1,10}", value):
         value = int(value)
     return value if type(value) is int and low <= value <= high else None
 
 
-def _number(name: str, value: str) -> int:
-    if (number := _whole(value, *_NUMBERS[name])) is None:
-        raise _bad(name)
+def _parse_number(name: str, value: str) -> int:
+    if (number := _integer_in_range(value, *_NUMBERS[name])) is None:
+        raise _invalid_attribute_error(name)
     return number
 
 
-def _text(name: str, value: str, *, is_fifo: bool) -> str:
+def _validate_text(name: str, value: str, *, is_fifo: bool) -> str:
     """Validate an SQS queue attribute that has no raftmq setting, and return the text to store for it.
 
     The text goes in the queue's label, and is empty if there is nothing to store.
@@ -249,20 +255,22 @@ def _text(name: str, value: str, *, is_fifo: bool) -> str:
     word = value.lower() if value.lower() in ("true", "false") else value
     if name == "FifoQueue":
         if word != str(is_fifo).lower():
-            raise _bad(name, "It must be true or false, and cannot be changed after the queue is created.")
+            raise _invalid_attribute_error(
+                name, "It must be true or false, and cannot be changed after the queue is created."
+            )
         return ""
     if name in _OF_FIFO and (is_fifo or word == _OF_FIFO[name][0]):
         if word not in _OF_FIFO[name]:
-            raise _bad(name)
+            raise _invalid_attribute_error(name)
         return "" if word == _OF_FIFO[name][0] else word
     if name in _NOT_ENCRYPTED:
         if word != _NOT_ENCRYPTED[name]:
-            raise _bad(name, "raftmq does not encrypt data at rest. Use encrypted disks instead.")
+            raise _invalid_attribute_error(name, "raftmq does not encrypt data at rest. Use encrypted disks instead.")
         return ""
     if name == "KmsDataKeyReusePeriodSeconds":
-        return str(_number(name, value))
+        return str(_parse_number(name, value))
     if name not in ("Policy", "RedriveAllowPolicy"):
-        raise unknown(name)
+        raise unknown_attribute_error(name)
     if value:
         _check_policy(name, value)
     return value
@@ -281,10 +289,10 @@ def only_allows(policy: Mapping[str, object]) -> bool:
 def _check_policy(name: str, value: str) -> None:
     policy = json_object(value) if len(value) <= POLICY_MAX else None
     if policy is None:
-        raise _bad(name, f"It must be a JSON object of at most {POLICY_MAX} characters.")
+        raise _invalid_attribute_error(name, f"It must be a JSON object of at most {POLICY_MAX} characters.")
     if name == "Policy":
         if not only_allows(policy):
-            raise _bad(name, CANNOT_DENY)
+            raise _invalid_attribute_error(name, CANNOT_DENY)
         return
     permission = policy.get("redrivePermission")
     sources = policy.get("sourceQueueArns") or []
@@ -294,18 +302,20 @@ def _check_policy(name: str, value: str) -> None:
         or not is_listed
         or bool(sources) != (permission == "byQueue")
     ):
-        raise _bad(name, "redrivePermission must be allowAll, denyAll, or byQueue with sourceQueueArns.")
+        raise _invalid_attribute_error(
+            name, "redrivePermission must be allowAll, denyAll, or byQueue with sourceQueueArns."
+        )
 
 
 def _with_redrive(settings: QueueSettings, value: str) -> QueueSettings:
     policy = json_object(value or "{}")
     if policy is None:
-        raise invalid("RedrivePolicy", value, "Redrive policy is not a valid JSON map.")
+        raise invalid_parameter_error("RedrivePolicy", value, "Redrive policy is not a valid JSON map.")
     target = name_in_arn(policy.get("deadLetterTargetArn"))
-    count = _whole(policy.get("maxReceiveCount"), 1, RECEIVES_MAX)
+    count = _integer_in_range(policy.get("maxReceiveCount"), 1, RECEIVES_MAX)
     if policy and not (target and count):
         reason = f"It needs a queue's ARN as deadLetterTargetArn, and a maxReceiveCount of 1 to {RECEIVES_MAX}."
-        raise invalid("RedrivePolicy", value, reason)
+        raise invalid_parameter_error("RedrivePolicy", value, reason)
     if not policy and not settings.dead_letter_topic:
         return settings
     return replace(

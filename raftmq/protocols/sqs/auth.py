@@ -19,9 +19,16 @@ from raftmq.common.auth.principals import Caller
 from raftmq.common.frozen_dataclass import frozen
 from raftmq.errors import NotReady, Unauthenticated
 from raftmq.protocols.sqs.errors import SqsError
-from raftmq.protocols.sqs.http_server import Connection
+from raftmq.protocols.sqs.http_server import SqsConnection
 from raftmq.protocols.sqs.shared_state import SqsContext
-from raftmq.protocols.sqs.signatures import Claim, Head, SigningKeys, claim_of, mismatch, string_to_sign
+from raftmq.protocols.sqs.signatures import (
+    Claim,
+    Head,
+    SigningKeys,
+    parse_claim,
+    signature_mismatch_error,
+    string_to_sign,
+)
 
 T = TypeVar("T")
 CATCH_UP_MS = 500
@@ -48,7 +55,7 @@ class RequestAuthenticator:
         """The long polls in progress, with the ids of their access keys."""
         self._watch: asyncio.Task[None] | None = None
 
-    async def before_body(self, request: web.BaseRequest, connection: Connection) -> SignedRequest | None:
+    async def check_headers(self, request: web.BaseRequest, connection: SqsConnection) -> SignedRequest | None:
         """Check a request's credentials before its body is read. Raise SqsError or RaftmqError if they are missing or
         malformed, or the access key is unknown.
 
@@ -56,13 +63,13 @@ class RequestAuthenticator:
         """
         signed = None
         if self._calls.authorizer is not None:
-            if (signed := _signed(request)) is not None:
+            if (signed := _parse_signature(request)) is not None:
                 await self._require_key(signed.claim.key_id, connection.host)
         elif keys := self._cluster.image.users.keys:
             with suppress(SqsError):
-                signed = _signed(request)
+                signed = _parse_signature(request)
             signed = signed if signed is not None and signed.claim.key_id in keys else None
-        if signed is None and not self._calls.admits(connection.certified):
+        if signed is None and not self._calls.is_admitted(connection.certified):
             problem = "Authentication is required. Sign the request with an access key from 'raftmq user add-key'."
             raise SqsError("MissingAuthenticationToken", problem, 403)
         return signed
@@ -80,7 +87,7 @@ class RequestAuthenticator:
             self._calls.authenticator.note_failure("", address)
             raise _unknown_key()
 
-    async def caller(self, signed: SignedRequest | None, connection: Connection, body: bytes) -> Caller:
+    async def caller(self, signed: SignedRequest | None, connection: SqsConnection, body: bytes) -> Caller:
         """Verify the signature, and return the principal. This can raise SqsError or RaftmqError."""
         if signed is None:
             return connection.certified
@@ -93,9 +100,11 @@ class RequestAuthenticator:
         except UnknownKey:
             raise _unknown_key() from None
         except Unauthenticated:
-            raise mismatch("The secret access key is wrong, or the request was modified in transit.") from None
+            raise signature_mismatch_error(
+                "The secret access key is wrong, or the request was modified in transit."
+            ) from None
 
-    async def while_known(self, signed: SignedRequest | None, operation: Awaitable[T]) -> T:
+    async def run_until_revoked(self, signed: SignedRequest | None, operation: Awaitable[T]) -> T:
         """Await `operation`. If the request's access key is revoked meanwhile, cancel it and raise SqsError."""
         if signed is None:
             return await operation
@@ -126,13 +135,13 @@ class RequestAuthenticator:
             await self._cluster.change()
 
 
-def _signed(request: web.BaseRequest) -> SignedRequest | None:
+def _parse_signature(request: web.BaseRequest) -> SignedRequest | None:
     """Parse the request's signature, if it has one. Raise SqsError if it is malformed."""
     headers: dict[str, list[str]] = {}
     for name, value in request.headers.items():
         headers.setdefault(name.lower(), []).append(value)
     head = Head(request.method, *target_of(request), headers)
-    claim = claim_of(head, time.time())
+    claim = parse_claim(head, time.time())
     return None if claim is None else SignedRequest(head, claim)
 
 

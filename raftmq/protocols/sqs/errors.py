@@ -72,17 +72,17 @@ def no_such_queue() -> SqsError:
     return SqsError("QueueDoesNotExist", "The specified queue does not exist.")
 
 
-def missing(parameter: str) -> SqsError:
+def missing_parameter_error(parameter: str) -> SqsError:
     return SqsError("MissingParameter", f"The request must contain the parameter {parameter}.")
 
 
-def invalid(parameter: str, value: object, reason: str) -> SqsError:
+def invalid_parameter_error(parameter: str, value: object, reason: str) -> SqsError:
     """Return the error for an invalid parameter. `reason` is a full sentence."""
     return SqsError(
-        "InvalidParameterValue", f"Value {shown(value)} for parameter {parameter} is invalid. Reason: {reason}"
+        "InvalidParameterValue", f"Value {format_value(value)} for parameter {parameter} is invalid. Reason: {reason}"
     )
 
 
-def shown(value: object) -> str:
+def format_value(value: object) -> str:
     """Format a value for an error message. Lists and maps are not quoted, because they can be nested to any depth."""
     return "(a structure)" if isinstance(value, list | dict) else str(value)[:SHOWN]

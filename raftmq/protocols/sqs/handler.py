@@ -21,12 +21,12 @@ from raftmq.node.scheduling.scheduler import WorkClass, continue_as
 from raftmq.protocols.listener import ConnectionRegistry
 from raftmq.protocols.sqs import query_protocol
 from raftmq.protocols.sqs.auth import RequestAuthenticator, target_of
-from raftmq.protocols.sqs.errors import SqsError, shown, to_sqs_error
-from raftmq.protocols.sqs.http_server import Connection, HttpServer
+from raftmq.protocols.sqs.errors import SqsError, format_value, to_sqs_error
+from raftmq.protocols.sqs.http_server import HttpServer, SqsConnection
 from raftmq.protocols.sqs.operations import OPERATIONS
 from raftmq.protocols.sqs.record_mapping import TRACE_MAX, new_id
 from raftmq.protocols.sqs.request_parameters import Json, json_object, text
-from raftmq.protocols.sqs.session import REGION, Session
+from raftmq.protocols.sqs.session import REGION, SqsSession
 from raftmq.protocols.sqs.shared_state import SqsContext
 from raftmq.protocols.sqs.sns import operations as sns
 
@@ -48,20 +48,20 @@ _encode = json.JSONEncoder(separators=(",", ":"), ensure_ascii=False, check_circ
 class RequestHandler:
     """Authenticates each HTTP request, runs its operation and encodes the result."""
 
-    def __init__(self, context: SqsContext, connections: ConnectionRegistry[Connection]) -> None:
+    def __init__(self, context: SqsContext, connections: ConnectionRegistry[SqsConnection]) -> None:
         self.http = HttpServer(context, self._handle, connections)
         self._context = context
         self._authenticator = RequestAuthenticator(context)
         self._rejections = RejectionLimit(THROTTLED_PER_S)
 
-    async def _handle(self, request: web.BaseRequest, connection: Connection) -> web.Response:
+    async def _handle(self, request: web.BaseRequest, connection: SqsConnection) -> web.Response:
         client_address.set(connection.host)  # for the audit log
         name = ""
         outcome = "OK"
         service = None if "X-Amz-Target" in request.headers else query_protocol.SQS  # None: the JSON protocol
         try:
             _reject_browsers(request)
-            signed = await self._authenticator.before_body(request, connection)
+            signed = await self._authenticator.check_headers(request, connection)
             body = await connection.read(request)
             caller = await self._authenticator.caller(signed, connection, body)
             self.http.mark_busy(connection)
@@ -74,17 +74,21 @@ class RequestHandler:
                 await continue_as(WorkClass.RELEASING)
             else:
                 reject_if_overloaded(self._rejections)
-            session = Session(self._context, caller, connection.host, *_place(request), _trace(request))
+            session = SqsSession(
+                self._context, caller, connection.host, *_endpoint_and_region(request), _trace(request)
+            )
             connection.flow.set_user(session.quota_principal)
             activity = session.activity = connection.activity
             activity.user, activity.client_name = caller.name, request.headers.get("User-Agent", "")
             session.invocation_id = request.headers.get("amz-sdk-invocation-id", "")
             operation = (sns.OPERATIONS if service is query_protocol.SNS else OPERATIONS)[name](session, params)
             result = await (
-                self._authenticator.while_known(signed, operation) if name == "ReceiveMessage" else operation
+                self._authenticator.run_until_revoked(signed, operation) if name == "ReceiveMessage" else operation
             )
             response = (
-                _response(result) if service is None else _in_xml(partial(query_protocol.answer, service, name, result))
+                _response(result)
+                if service is None
+                else _xml_response(partial(query_protocol.render_result, service, name, result))
             )
         except Exception as error:  # noqa: BLE001  a bug must fail only this request
             sqs_error = _error_of(error)
@@ -95,7 +99,7 @@ class RequestHandler:
             response = (
                 _error_response(sqs_error)
                 if service is None
-                else _in_xml(partial(query_protocol.error, service, sqs_error), status)
+                else _xml_response(partial(query_protocol.render_error, service, sqs_error), status)
             )
         self._context.requests[name, outcome] += 1
         return response
@@ -121,9 +125,9 @@ def _parse_query_request(request: web.BaseRequest, body: bytes) -> tuple[query_p
     if name in sns.OPERATIONS:
         return query_protocol.SNS, name, params
     if params.get("Version") == query_protocol.SNS.version:
-        raise sns.not_offered(name)
+        raise sns.unsupported_action_error(name)
     if name not in OPERATIONS:
-        raise SqsError("InvalidAction", f"The action {shown(name)} is not valid for this endpoint.")
+        raise SqsError("InvalidAction", f"The action {format_value(name)} is not valid for this endpoint.")
     return query_protocol.SQS, name, {"QueueUrl": path.decode(errors="replace").strip("/")} | params
 
 
@@ -134,13 +138,13 @@ def _parse_json_request(request: web.BaseRequest, body: bytes) -> tuple[str, Jso
         raise SqsError("MissingAction", "An SQS JSON request must be a POST with an X-Amz-Target header.")
     name = target.removeprefix(TARGET)
     if name == target or name not in OPERATIONS:
-        raise SqsError("InvalidAction", f"The action {shown(target)} is not valid for this endpoint.")
+        raise SqsError("InvalidAction", f"The action {format_value(target)} is not valid for this endpoint.")
     if (params := json_object(body or b"{}")) is None:
         raise SqsError("SerializationException", "The request body is not a JSON object, or has too many values.")
     return name, params
 
 
-def _place(request: web.BaseRequest) -> tuple[str, str]:
+def _endpoint_and_region(request: web.BaseRequest) -> tuple[str, str]:
     """Return the endpoint and region that the client used. They are only echoed back to that client."""
     headers = request.headers
     host = headers.get("Host", "")
@@ -188,7 +192,7 @@ def _error_response(sqs_error: SqsError) -> web.Response:
     return response
 
 
-def _in_xml(document: Callable[[str], bytes], status: int = 200) -> web.Response:
+def _xml_response(document: Callable[[str], bytes], status: int = 200) -> web.Response:
     """Build an XML response. `document` renders the body for a request id."""
     request_id = new_id()
     headers = {"Content-Type": query_protocol.CONTENT_TYPE, "Server": "raftmq", "x-amzn-RequestId": request_id}

@@ -38,10 +38,10 @@ SMALL_BYTES = 64 * 1024
 _silent_log = logging.Logger("sqs", logging.CRITICAL + 1)
 """A logger that discards everything. aiohttp logs each malformed request, and any client could send millions."""
 
-Handler = Callable[[web.BaseRequest, "Connection"], Coroutine[Any, Any, web.Response]]
+Handler = Callable[[web.BaseRequest, "SqsConnection"], Coroutine[Any, Any, web.Response]]
 
 
-class Connection(web.RequestHandler):
+class SqsConnection(web.RequestHandler):
     """One HTTP connection, which accounts for the memory of its large requests and responses."""
 
     def __init__(self, http: HttpServer) -> None:
@@ -96,7 +96,7 @@ class Connection(web.RequestHandler):
         """
         content = request.content
         if (request.content_length or 0) > BODY_BYTES_MAX:
-            raise _too_large()
+            raise _too_large_error()
         try:
             if content.is_eof() and content.total_bytes <= SMALL_BYTES:
                 return content.read_nowait()
@@ -118,7 +118,7 @@ class Connection(web.RequestHandler):
             await self._request_memory.acquire(COPIES * (request.content_length or BODY_BYTES_MAX))
             await self._read_into(data, request, BODY_BYTES_MAX)
             if len(data) > BODY_BYTES_MAX:
-                raise _too_large()
+                raise _too_large_error()
             self._request_memory.resize(COPIES * len(data))
         return bytes(data)
 
@@ -141,25 +141,25 @@ class Connection(web.RequestHandler):
             self.abort()
 
 
-def _too_large() -> SqsError:
+def _too_large_error() -> SqsError:
     return SqsError("InvalidParameterValue", f"A request must be shorter than {BODY_BYTES_MAX} bytes.", 413)
 
 
 class HttpServer:
     """Passes each request to `handle`, which must not raise, and which is cancelled when its client disconnects."""
 
-    def __init__(self, context: SqsContext, handle: Handler, connections: ConnectionRegistry[Connection]) -> None:
+    def __init__(self, context: SqsContext, handle: Handler, connections: ConnectionRegistry[SqsConnection]) -> None:
         self.context = context
         self.connections = connections
         self.server = web.Server(self._serve, handler_cancellation=True)
         self._handle = handle
-        self._busy: set[Connection] = set()
+        self._busy: set[SqsConnection] = set()
         self._changed = asyncio.Event()
 
-    def accept(self) -> Connection:
-        return Connection(self)
+    def accept(self) -> SqsConnection:
+        return SqsConnection(self)
 
-    def mark_busy(self, connection: Connection) -> None:
+    def mark_busy(self, connection: SqsConnection) -> None:
         """Record that a connection has sent an authenticated request, so that it is not evicted when the listener
         reaches its connection limit.
         """
@@ -168,7 +168,7 @@ class HttpServer:
 
     async def _serve(self, request: web.BaseRequest) -> web.StreamResponse:
         connection = request.protocol
-        assert isinstance(connection, Connection)
+        assert isinstance(connection, SqsConnection)
         try:
             response = await connection.flow.run(self._handle(request, connection))
             if self.context.is_closing or not request.content.is_eof():

@@ -36,11 +36,11 @@ from raftmq.protocols import privileged_calls
 from raftmq.protocols.client_context import CALL_MS
 from raftmq.protocols.sqs import record_mapping, request_parameters
 from raftmq.protocols.sqs.attributes import GROUP, Queue, name_in_arn, queue_in
-from raftmq.protocols.sqs.errors import SHOWN, SqsError, invalid, to_sqs_error
-from raftmq.protocols.sqs.queues import counts_of, sources_of, visible
+from raftmq.protocols.sqs.errors import SHOWN, SqsError, invalid_parameter_error, to_sqs_error
+from raftmq.protocols.sqs.queues import count_visible, counts_of, sources_of
 from raftmq.protocols.sqs.request_parameters import Json
 from raftmq.protocols.sqs.send_message import by_partition
-from raftmq.protocols.sqs.session import Session, only_group
+from raftmq.protocols.sqs.session import SqsSession, only_group
 from raftmq.protocols.sqs.shared_state import SqsContext
 from raftmq.protocols.sqs.stored_attributes import RATE_MAX, Label, Move
 from raftmq.v1 import admin_pb2, broker_pb2, queue_pb2
@@ -57,17 +57,17 @@ PAUSE_S = 1.0
 # -- the operations ----------------------------------------------------------------------------------------------------
 
 
-async def start_message_move_task(session: Session, params: Json) -> Json:
-    source = await _named(session, params, "SourceArn")
+async def start_message_move_task(session: SqsSession, params: Json) -> Json:
+    source = await _queue_from_arn(session, params, "SourceArn")
     destination = ""
     per_s = request_parameters.number(params, "MaxNumberOfMessagesPerSecond", 1, RATE_MAX, 0)
     session.authorize(rpc_methods.RECEIVE, queue_pb2.ReceiveRequest(topic=source.name, group=GROUP))
     if not sources_of(session, source):
         raise SqsError("InvalidParameterValue", "Source queue must be configured as a Dead Letter Queue.")
     if request_parameters.text(params, "DestinationArn"):
-        target = await _named(session, params, "DestinationArn")
+        target = await _queue_from_arn(session, params, "DestinationArn")
         if target.name == source.name or target.is_fifo != source.is_fifo:
-            raise invalid(
+            raise invalid_parameter_error(
                 "DestinationArn",
                 params["DestinationArn"],
                 "It must be a different queue of the same type (standard or FIFO) as the source.",
@@ -85,27 +85,27 @@ async def start_message_move_task(session: Session, params: Json) -> Json:
         until=tuple(bounds.high_watermark for bounds in sorted(ends.partitions, key=lambda bounds: bounds.partition)),
         destination=destination,
         per_s=per_s,
-        to_move=visible(counts),
-        acked_before=_acked(counts),
+        to_move=count_visible(counts),
+        acked_before=_total_acked(counts),
     )
     if session.calls.authorizer is not None:
         await session.context.cluster.ensure_secret(CALL_MS)
         move = move.model_copy(update={"user": session.caller.name})
         move = move.model_copy(update={"seal": _seal(session.context.cluster.image, source, move)})
 
-    def started(label: Label) -> Label:
+    def add_move(label: Label) -> Label:
         if any(other.id == move.id for other in label.moves):
             return label
-        if label.running is not None:
+        if label.running_move is not None:
             raise SqsError("InvalidParameterValue", "There is already a task running for this source queue.")
         return label.model_copy(update={"moves": (move, *label.moves[: TASKS_KEPT - 1])})
 
-    await session.relabel(source, started)
+    await session.relabel(source, add_move)
     return {"TaskHandle": _handle(session, source, move)}
 
 
-async def list_message_move_tasks(session: Session, params: Json) -> Json:
-    source = await _named(session, params, "SourceArn")
+async def list_message_move_tasks(session: SqsSession, params: Json) -> Json:
+    source = await _queue_from_arn(session, params, "SourceArn")
     results = []
     for move in source.label.moves[: request_parameters.number(params, "MaxResults", 1, TASKS_KEPT, 1)]:
         is_running = move.status == "RUNNING"
@@ -121,32 +121,34 @@ async def list_message_move_tasks(session: Session, params: Json) -> Json:
                 "SourceArn": session.arn(source.name),
                 "StartedTimestamp": move.started_ms,
                 "ApproximateNumberOfMessagesToMove": move.to_move,
-                "ApproximateNumberOfMessagesMoved": await _moved(session, source, move) if is_running else move.moved,
+                "ApproximateNumberOfMessagesMoved": await _count_moved(session, source, move)
+                if is_running
+                else move.moved,
                 **{name: value for name, value in optional.items() if value},
             }
         )
     return {"Results": results}
 
 
-async def cancel_message_move_task(session: Session, params: Json) -> Json:
-    handle = request_parameters.required(params, "TaskHandle")
+async def cancel_message_move_task(session: SqsSession, params: Json) -> Json:
+    handle = request_parameters.required_text(params, "TaskHandle")
     try:
         named = request_parameters.json_object(base64.b64decode(handle, validate=True)) or {}
     except ValueError:
         named = {}
     if not name_in_arn(named.get("sourceArn")):
-        raise invalid("TaskHandle", handle, "It is not the handle of a message move task.")
-    source = await _named(session, named, "sourceArn")
+        raise invalid_parameter_error("TaskHandle", handle, "It is not the handle of a message move task.")
+    source = await _queue_from_arn(session, named, "sourceArn")
     session.authorize(rpc_methods.ALTER_TOPIC, admin_pb2.AlterTopicRequest(name=source.name))
-    if (move := source.label.running) is None or move.id != named.get("taskId"):
+    if (move := source.label.running_move) is None or move.id != named.get("taskId"):
         raise SqsError("ResourceNotFoundException", "Task does not exist, or is not running.", 404)
     return {"ApproximateNumberOfMessagesMoved": await _end(session, source, move, "CANCELLED")}
 
 
-async def _named(session: Session, params: Json, parameter: str) -> Queue:
-    arn = request_parameters.required(params, parameter)
+async def _queue_from_arn(session: SqsSession, params: Json, parameter: str) -> Queue:
+    arn = request_parameters.required_text(params, parameter)
     if not (name := name_in_arn(arn)):
-        raise invalid(parameter, arn, "It is not a queue ARN.")
+        raise invalid_parameter_error(parameter, arn, "It is not a queue ARN.")
     try:
         return await session.queue_named(name, fresh=True)
     except (SqsError, RaftmqError) as error:
@@ -156,7 +158,7 @@ async def _named(session: Session, params: Json, parameter: str) -> Queue:
     raise SqsError("ResourceNotFoundException", problem, 404)
 
 
-def _handle(session: Session, source: Queue, move: Move) -> str:
+def _handle(session: SqsSession, source: Queue, move: Move) -> str:
     return base64.b64encode(json.dumps({"taskId": move.id, "sourceArn": session.arn(source.name)}).encode()).decode()
 
 
@@ -165,28 +167,28 @@ def _seal(image: MetadataImage, source: Queue, move: Move) -> str:
     return hmac.digest(image.users.secret, json.dumps(sealed).encode(), "sha256").hex()
 
 
-def _acked(counts: Sequence[queue_pb2.QueueCounts]) -> int:
+def _total_acked(counts: Sequence[queue_pb2.QueueCounts]) -> int:
     return sum(partition_counts.acked for partition_counts in counts)
 
 
-async def _moved(session: Session, source: Queue, move: Move) -> int:
+async def _count_moved(session: SqsSession, source: Queue, move: Move) -> int:
     """Return how many messages a move task has moved, counted as the acknowledgements on its source queue since the
     task began. This avoids storing the progress in the cluster metadata.
 
     It includes messages that other clients delete.
     """
-    return max(0, _acked(await counts_of(session, source)) - move.acked_before)
+    return max(0, _total_acked(await counts_of(session, source)) - move.acked_before)
 
 
-async def _end(session: Session, source: Queue, move: Move, status: str, failure: str = "") -> int:
+async def _end(session: SqsSession, source: Queue, move: Move, status: str, failure: str = "") -> int:
     """End the message move task unless it has already ended, and return the number of messages moved."""
-    moved = await _moved(session, source, move)
+    moved = await _count_moved(session, source, move)
     last = move.model_copy(update={"status": status, "moved": moved, "failure": failure, "seal": ""})
 
-    def ended(label: Label) -> Label:
-        return label.model_copy(update={"moves": (last, *label.moves[1:])}) if label.running == move else label
+    def finish_move(label: Label) -> Label:
+        return label.model_copy(update={"moves": (last, *label.moves[1:])}) if label.running_move == move else label
 
-    await session.relabel(source, ended)
+    await session.relabel(source, finish_move)
     return moved
 
 
@@ -213,29 +215,31 @@ class Mover:
                     if new is not None and "RUNNING" in new.settings.sqs_settings:
                         sources.add(new.name)
                 image = cluster.image
-                self._context.leaders.look()
+                self._context.leaders.check_leaders()
                 for name in sorted(sources):
-                    if (due_move := self._due(name)) is not None and (key := (name, due_move[1].id)) not in self._tasks:
-                        self._tasks[key] = tasks.create_task(self._carry_out(*key), name="sqs-move")
+                    if (due_move := self._due_move(name)) is not None and (
+                        key := (name, due_move[1].id)
+                    ) not in self._tasks:
+                        self._tasks[key] = tasks.create_task(self._run_move(*key), name="sqs-move")
                 with suppress(TimeoutError):  # a leader is known a moment before it leads
                     async with asyncio.timeout(PAUSE_S if sources else None):
                         await cluster.change()
 
-    def _due(self, name: str) -> tuple[Queue, Move] | None:
+    def _due_move(self, name: str) -> tuple[Queue, Move] | None:
         source = queue_in(self._context.cluster.image, name)
-        if source is None or source.label.running is None:
+        if source is None or source.label.running_move is None:
             return None
         return (
-            (source, source.label.running)
+            (source, source.label.running_move)
             if self._context.view.replicas.leads(source.topic.partitions[0].group)
             else None
         )
 
-    async def _carry_out(self, name: str, task: str) -> None:
+    async def _run_move(self, name: str, task: str) -> None:
         """Run a message move task until it ends, or until this node no longer leads the source's first partition."""
         run = _Run(self._context)
         try:
-            while (due_move := self._due(name)) is not None and due_move[1].id == task:
+            while (due_move := self._due_move(name)) is not None and due_move[1].id == task:
                 try:
                     await run.step(*due_move)
                 except (RaftmqError, SqsError):
@@ -251,7 +255,7 @@ class _Run:
 
     def __init__(self, context: SqsContext) -> None:
         self._context = context
-        self._as_node = Session(context).elevated(privileged_calls.SQS_MOVE_STATUS)
+        self._as_node = SqsSession(context).with_node_permissions(privileged_calls.SQS_MOVE_STATUS)
         self._busy_at = asyncio.get_running_loop().time()
 
     async def step(self, source: Queue, move: Move) -> None:
@@ -271,24 +275,24 @@ class _Run:
             has_waited = asyncio.get_running_loop().time() - self._busy_at > LEASE_S + 2 * PAUSE_S
             counts = await counts_of(self._as_node, source)
             if has_waited or all(
-                partition_counts.lowest_unfinished >= _until(move, partition_counts.partition)
+                partition_counts.lowest_unfinished >= _end_offset(move, partition_counts.partition)
                 for partition_counts in counts
             ):
                 await _end(self._as_node, source, move, "COMPLETED")
         await asyncio.sleep(PAUSE_S)
 
-    def _as_owner(self, source: Queue, move: Move) -> Session:
+    def _as_owner(self, source: Queue, move: Move) -> SqsSession:
         """Return a session of the user who started the task."""
         if self._context.calls.authorizer is None:
-            return Session(self._context).elevated(privileged_calls.SQS_MOVE_WITHOUT_ACLS)
+            return SqsSession(self._context).with_node_permissions(privileged_calls.SQS_MOVE_WITHOUT_ACLS)
         image = self._context.cluster.image
         if not image.users.secret or not hmac.compare_digest(move.seal.encode(), _seal(image, source, move).encode()):
             raise PermissionDenied(
                 "the move task has no valid signature, so the user who started it cannot be verified"
             )
-        return Session(self._context, Caller.user(move.user))
+        return SqsSession(self._context, Caller.user(move.user))
 
-    async def _move_some(self, session: Session, source: Queue, move: Move) -> bool:
+    async def _move_some(self, session: SqsSession, source: Queue, move: Move) -> bool:
         """Move one batch, and return whether it had any messages."""
         loop = asyncio.get_running_loop()
         count = min(AT_ONCE, move.per_s or AT_ONCE)
@@ -304,7 +308,7 @@ class _Run:
         )
         request.lease.FromSeconds(LEASE_S)
         leased = (await session.call(rpc_methods.RECEIVE, request, group=only_group(source), retry=True)).messages
-        due = [message for message in leased if message.offset < _until(move, message.partition)]
+        due = [message for message in leased if message.offset < _end_offset(move, message.partition)]
         left = {message.token for message in leased}
         try:
             for destination, messages in _by_destination(move, due, session.seals).items():
@@ -330,7 +334,7 @@ class _Run:
             await self._as_node.call(rpc_methods.RELEASE, request, group=only_group(source), retry=True)
 
     async def _copy(
-        self, session: Session, source: Queue, move: Move, name: str, messages: Sequence[queue_pb2.QueueMessage]
+        self, session: SqsSession, source: Queue, move: Move, name: str, messages: Sequence[queue_pb2.QueueMessage]
     ) -> None:
         if not name:
             raise SqsError(
@@ -352,8 +356,8 @@ class _Run:
             system = record_mapping.system_headers(record, session.seals, message.append_time_ms)
             is_restored = session.is_restored(message.append_time_ms)
             message_id = record_mapping.message_id(record, system, origin, *place, is_restored=is_restored)
-            copies.append(record_mapping.moved(record, system, message_id, session.seals))
-            ids.append(f"move {record_mapping.id_at(origin, *place)}")  # no deduplication id has a space
+            copies.append(record_mapping.copy_for_move(record, system, message_id, session.seals))
+            ids.append(f"move {record_mapping.message_id_at(origin, *place)}")  # no deduplication id has a space
         for partition, positions in by_partition(destination, copies, ids).items():
             request = broker_pb2.ProduceRequest(
                 topic=name,
@@ -366,7 +370,7 @@ class _Run:
             )
 
 
-def _until(move: Move, partition: int) -> int:
+def _end_offset(move: Move, partition: int) -> int:
     return move.until[partition] if partition < len(move.until) else 0
 
 

@@ -10,12 +10,12 @@ from collections.abc import Awaitable, Callable, Mapping
 from raftmq.protocols.sqs import move_tasks, queues, receive_and_delete, send_message
 from raftmq.protocols.sqs.errors import SqsError
 from raftmq.protocols.sqs.request_parameters import Json
-from raftmq.protocols.sqs.session import Session
+from raftmq.protocols.sqs.session import SqsSession
 
-Operation = Callable[[Session, Json], Awaitable[Json]]
+Operation = Callable[[SqsSession, Json], Awaitable[Json]]
 
 
-async def _no_permissions(_session: Session, _params: Json) -> Json:
+async def _no_permissions(_session: SqsSession, _params: Json) -> Json:
     problem = "AddPermission and RemovePermission are not supported. Use 'raftmq acl' to control access to a queue."
     raise SqsError("UnsupportedOperation", problem)
 

@@ -14,7 +14,7 @@ from typing import Any
 from urllib.parse import unquote_to_bytes
 
 from raftmq.common.frozen_dataclass import frozen
-from raftmq.protocols.sqs.errors import SqsError, shown
+from raftmq.protocols.sqs.errors import SqsError, format_value
 from raftmq.protocols.sqs.request_parameters import FORBIDDEN, Json
 
 CONTENT_TYPE = "text/xml; charset=utf-8"
@@ -71,14 +71,14 @@ SNS = Service("2010-03-31", "http://sns.amazonaws.com/doc/2010-03-31/")
 # -- requests ----------------------------------------------------------------------------------------------------------
 
 
-def pairs(form: bytes) -> Iterator[tuple[bytes, bytes]]:
+def parse_form(form: bytes) -> Iterator[tuple[bytes, bytes]]:
     """Yield the name and value of each parameter in URL-encoded form data.
 
     Signature checks use the same parser, so what is signed is what is executed.
     """
     for parameter in filter(None, form.replace(b"+", b" ").split(b"&", PARAMETERS_MAX)):
         if b"&" in parameter:
-            raise _malformed(f"The request has more than {PARAMETERS_MAX} parameters.")
+            raise _malformed_query_error(f"The request has more than {PARAMETERS_MAX} parameters.")
         name, _, value = parameter.partition(b"=")
         yield unquote_to_bytes(name), unquote_to_bytes(value)
 
@@ -89,12 +89,12 @@ def read(*forms: bytes) -> Json:
     Raise SqsError if they are malformed.
     """
     tree: Json = {}
-    for name, value in (pair for form in forms for pair in pairs(form)):
+    for name, value in (pair for form in forms for pair in parse_form(form)):
         try:
             _put(tree, name.decode(), value.decode())
         except UnicodeDecodeError:
-            raise _malformed("The request is not valid UTF-8.") from None
-    params: Json = _shaped(tree)
+            raise _malformed_query_error("The request is not valid UTF-8.") from None
+    params: Json = _to_json_shape(tree)
     if params.get("Action") == "CreateQueue" and "Tags" in params:
         params["tags"] = params.pop("Tags")
     return params
@@ -107,24 +107,24 @@ def _put(tree: Json, name: str, value: str) -> None:
         if not isinstance(tree, dict):
             break
     if not isinstance(tree, dict) or last in tree:
-        raise _malformed(f"The parameter {shown(name)} appears more than once.")
+        raise _malformed_query_error(f"The parameter {format_value(name)} appears more than once.")
     tree[last] = value
 
 
-def _shaped(tree: Json | str) -> Any:
+def _to_json_shape(tree: Json | str) -> Any:
     if isinstance(tree, str):
         return tree
     shaped: Json = {}
     for name, value in tree.items():
         if name in _LISTS:
-            shaped.setdefault(_LISTS[name], []).extend(map(_shaped, _elements(name, value)))
+            shaped.setdefault(_LISTS[name], []).extend(map(_to_json_shape, _elements(name, value)))
             if name == "AttributeName" and isinstance(value, str):
                 shaped[name] = value  # SNS does not treat it as a list
         elif name in _MAPS:
             shaped.setdefault(_MAPS[name], {}).update(_entry(name, element) for element in _elements(name, value))
         else:
             is_number = name in _NUMBERS and isinstance(value, str) and _NUMBER.fullmatch(value)
-            shaped[name] = int(value) if is_number else _shaped(value)
+            shaped[name] = int(value) if is_number else _to_json_shape(value)
     return shaped
 
 
@@ -139,7 +139,7 @@ def _elements(name: str, tree: Json | str) -> list[Json | str]:
         return [tree] if tree else []
     numbered = sorted((int(position), position) for position in tree if _POSITION.fullmatch(position))
     if numbered and len(numbered) < len(tree):
-        raise _malformed(f"The list parameter {name} mixes numbered and unnumbered items.")
+        raise _malformed_query_error(f"The list parameter {name} mixes numbered and unnumbered items.")
     return [tree[position] for _, position in numbered] or [tree]
 
 
@@ -147,59 +147,60 @@ def _entry(name: str, element: Json | str) -> tuple[str, Any]:
     if isinstance(element, dict):
         key = element.get("Name", element.get("Key", element.get("key")))
         if isinstance(key, str):
-            return key, _shaped(element.get("Value") or element.get("value", ""))
-    raise _malformed(f"An entry of the map parameter {name} has no name.")
+            return key, _to_json_shape(element.get("Value") or element.get("value", ""))
+    raise _malformed_query_error(f"An entry of the map parameter {name} has no name.")
 
 
-def _malformed(problem: str) -> SqsError:
+def _malformed_query_error(problem: str) -> SqsError:
     return SqsError("MalformedQueryString", f"The form parameters cannot be parsed. {problem}")
 
 
 # -- responses ---------------------------------------------------------------------------------------------------------
 
 
-def answer(service: Service, action: str, result: Json, request_id: str) -> bytes:
-    content = _of_sns(result) if service is SNS else _of_sqs(action, result)
+def render_result(service: Service, action: str, result: Json, request_id: str) -> bytes:
+    content = _render_for_sns(result) if service is SNS else _render_for_sqs(action, result)
     metadata = _element("ResponseMetadata", _element("RequestId", request_id))
     return _document(service, f"{action}Response", _element(f"{action}Result", content) + metadata)
 
 
-def error(service: Service, sqs_error: SqsError, request_id: str) -> bytes:
+def render_error(service: Service, sqs_error: SqsError, request_id: str) -> bytes:
     code = sqs_error.name if service is SNS else sqs_error.code
     details = {"Type": "Sender" if sqs_error.status < 500 else "Receiver", "Code": code, "Message": sqs_error.text}
-    return _document(service, "ErrorResponse", _of_sns({"Error": details, "RequestId": request_id}))
+    return _document(service, "ErrorResponse", _render_for_sns({"Error": details, "RequestId": request_id}))
 
 
 def _document(service: Service, name: str, content: str) -> bytes:
     return f'<?xml version="1.0" encoding="UTF-8"?><{name} xmlns="{service.namespace}">{content}</{name}>'.encode()
 
 
-def _of_sqs(action: str, value: Any) -> str:
+def _render_for_sqs(action: str, value: Any) -> str:
     """Render a value for SQS, which flattens lists and maps without a wrapper element."""
     if not isinstance(value, Mapping):
-        return _text(value)
+        return _escape_text(value)
     parts: list[str] = []
     for name, inner in value.items():
         if name in _PAIRS:
             entry, key = _PAIRS[name]
             parts += (
-                _element(entry, _of_sqs(action, {key: entry_name, "Value": inner[entry_name]})) for entry_name in inner
+                _element(entry, _render_for_sqs(action, {key: entry_name, "Value": inner[entry_name]}))
+                for entry_name in inner
             )
         elif name in _ELEMENTS:
-            parts += (_element(_ELEMENTS[name].format(action), _of_sqs(action, item)) for item in inner)
+            parts += (_element(_ELEMENTS[name].format(action), _render_for_sqs(action, item)) for item in inner)
         else:
-            parts.append(_element(name, _of_sqs(action, inner)))
+            parts.append(_element(name, _render_for_sqs(action, inner)))
     return "".join(parts)
 
 
-def _of_sns(value: Any, name: str = "") -> str:
+def _render_for_sns(value: Any, name: str = "") -> str:
     if isinstance(value, list):
-        return "".join(_element("member", _of_sns(item)) for item in value)
+        return "".join(_element("member", _render_for_sns(item)) for item in value)
     if name == "Attributes":
-        return "".join(_element("entry", _of_sns({"key": key, "value": item})) for key, item in value.items())
+        return "".join(_element("entry", _render_for_sns({"key": key, "value": item})) for key, item in value.items())
     if isinstance(value, Mapping):
-        return "".join(_element(field, _of_sns(item, field)) for field, item in value.items())
-    return _text(value)
+        return "".join(_element(field, _render_for_sns(item, field)) for field, item in value.items())
+    return _escape_text(value)
 
 
 def _element(name: str, content: str) -> str:
@@ -207,7 +208,7 @@ def _element(name: str, content: str) -> str:
     return f"<{name}>{content}</{name}>"
 
 
-def _text(value: object) -> str:
+def _escape_text(value: object) -> str:
     """Escape text for XML, including carriage returns, which a parser would turn into line feeds.
 
     Characters that XML cannot carry are replaced; only error messages contain them.

@@ -18,9 +18,9 @@ from raftmq.node.broker.queues.groups import settings_to_proto
 from raftmq.protocols import privileged_calls
 from raftmq.protocols.sqs import attributes, request_parameters
 from raftmq.protocols.sqs.attributes import COUNTS, FIFO_SUFFIX, GROUP, OF_GROUP, Queue, queue_in
-from raftmq.protocols.sqs.errors import SqsError, invalid, missing
+from raftmq.protocols.sqs.errors import SqsError, invalid_parameter_error, missing_parameter_error
 from raftmq.protocols.sqs.request_parameters import Json
-from raftmq.protocols.sqs.session import Session, only_group
+from raftmq.protocols.sqs.session import SqsSession, only_group
 from raftmq.protocols.sqs.stored_attributes import Label, label_of
 from raftmq.settings import QueueSettings
 from raftmq.v1 import admin_pb2, queue_pb2
@@ -32,18 +32,18 @@ DEDUPLICATION_IDS = 1_000_000
 PAGE_MAX = 1_000
 
 
-def _now_s(session: Session) -> int:
+def _now_s(session: SqsSession) -> int:
     return session.context.view.local_partitions.wall_ms() // 1000
 
 
-def _version(session: Session) -> int:
+def _version(session: SqsSession) -> int:
     return session.context.cluster.image.cluster_version
 
 
 # -- creating and deleting ---------------------------------------------------------------------------------------------
 
 
-async def create_queue(session: Session, params: Json) -> Json:
+async def create_queue(session: SqsSession, params: Json) -> Json:
     """Create a queue.
 
     Programs call this at every start, so an existing queue needs only the permission to describe it.
@@ -51,7 +51,7 @@ async def create_queue(session: Session, params: Json) -> Json:
     name = request_parameters.text(params, "QueueName")
     given = request_parameters.text_mapping(params, "Attributes")
     tags = request_parameters.text_mapping(params, "tags")
-    is_seen = session.sees(Resource.TOPIC, name)
+    is_seen = session.may_see(Resource.TOPIC, name)
     await session.catch_up()
     topic = session.context.cluster.image.topics.get(name) if is_seen else None
     if topic is None:
@@ -66,17 +66,17 @@ async def create_queue(session: Session, params: Json) -> Json:
         await _adopt(session, topic, given, tags)
     else:
         _require_same(session, queue, given)
-        await _until_started(session, name, queue.settings)
+        await _wait_until_started(session, name, queue.settings)
     return {"QueueUrl": session.url(name)}
 
 
-def _first(
-    session: Session, name: str, given: Mapping[str, str], tags: Mapping[str, str], defaults: QueueSettings
+def _initial_settings(
+    session: SqsSession, name: str, given: Mapping[str, str], tags: Mapping[str, str], defaults: QueueSettings
 ) -> tuple[QueueSettings, Label]:
     """Translate a new SQS queue's attributes and tags to its raftmq queue settings and its stored SQS metadata."""
     now = _now_s(session)
     label = attributes.with_tags(Label(created_s=now, modified_s=now), tags, name)
-    settings, label = attributes.changed(defaults, label, given, _version(session))
+    settings, label = attributes.apply_attributes(defaults, label, given, _version(session))
     _check_dead_letters(session, name, settings)
     return settings, label
 
@@ -85,7 +85,7 @@ def _is_fifo(given: Mapping[str, str]) -> bool:
     return given.get("FifoQueue", "").lower() == "true"
 
 
-async def _create(session: Session, name: str, given: Mapping[str, str], tags: Mapping[str, str]) -> None:
+async def _create(session: SqsSession, name: str, given: Mapping[str, str], tags: Mapping[str, str]) -> None:
     """Create an SQS queue as a topic with one partition, whose leader is this node.
 
     An SQS client uses one endpoint, so nothing has to be forwarded. `despite_absent_nodes` is for a controller that
@@ -96,7 +96,7 @@ async def _create(session: Session, name: str, given: Mapping[str, str], tags: M
             "InvalidParameterValue",
             f"A queue name must end with {FIFO_SUFFIX} if and only if the queue is a FIFO queue.",
         )
-    settings, label = _first(
+    settings, label = _initial_settings(
         session, name, given, tags, attributes.first_settings(is_fifo=_is_fifo(given), is_own=True)
     )
     request = admin_pb2.CreateTopicRequest(
@@ -114,7 +114,7 @@ async def _create(session: Session, name: str, given: Mapping[str, str], tags: M
     await session.call(rpc_methods.CREATE_TOPIC, request, retry=True)
 
 
-async def _adopt(session: Session, topic: TopicRecord, given: Mapping[str, str], tags: Mapping[str, str]) -> None:
+async def _adopt(session: SqsSession, topic: TopicRecord, given: Mapping[str, str], tags: Mapping[str, str]) -> None:
     """Turn an existing topic into an SQS queue.
 
     The group is created last, so no client sees an incomplete queue. Of two concurrent attempts, one gets a retriable
@@ -122,7 +122,7 @@ async def _adopt(session: Session, topic: TopicRecord, given: Mapping[str, str],
     """
     image = session.context.cluster.image
     defaults = attributes.first_settings(is_fifo=_is_fifo(given), is_own=False)
-    settings, label = _first(
+    settings, label = _initial_settings(
         session, topic.name, given, tags, cross_protocol_queues.joining_settings(image, topic, GROUP, defaults)
     )
     before = label_of(topic.settings.sqs_settings)
@@ -150,10 +150,10 @@ async def _adopt(session: Session, topic: TopicRecord, given: Mapping[str, str],
     alter = admin_pb2.AlterTopicRequest(name=topic.name, sqs_settings=label.text, expected_version=topic.version)
     await session.call(rpc_methods.ALTER_TOPIC, alter, retry=True)
     await session.call(rpc_methods.SET_GROUP, group, retry=True)
-    await _until_started(session, topic.name, settings)
+    await _wait_until_started(session, topic.name, settings)
 
 
-async def _until_started(session: Session, name: str, settings: QueueSettings) -> None:
+async def _wait_until_started(session: SqsSession, name: str, settings: QueueSettings) -> None:
     """If a new queue skips its topic's existing messages, wait until every partition has recorded the offset at which
     the queue starts.
 
@@ -161,22 +161,24 @@ async def _until_started(session: Session, name: str, settings: QueueSettings) -
     """
     if settings.start == "latest":
         request = queue_pb2.DescribeGroupRequest(topic=name, group=GROUP)
-        await session.elevated(privileged_calls.SQS_GROUP_START).call(rpc_methods.DESCRIBE_GROUP, request, retry=True)
+        await session.with_node_permissions(privileged_calls.SQS_GROUP_START).call(
+            rpc_methods.DESCRIBE_GROUP, request, retry=True
+        )
 
 
-def _require_same(session: Session, queue: Queue, given: Mapping[str, str]) -> None:
+def _require_same(session: SqsSession, queue: Queue, given: Mapping[str, str]) -> None:
     present = attributes.describe(queue.settings, queue.label, session.arn)
-    wanted = attributes.describe(*attributes.changed(queue.settings, queue.label, given), session.arn)
+    wanted = attributes.describe(*attributes.apply_attributes(queue.settings, queue.label, given), session.arn)
     for name in sorted({*present, *wanted}):
         if present.get(name) != wanted.get(name):
             problem = f"A queue already exists with the same name and a different value for attribute {name}"
             raise SqsError("QueueNameExists", problem)
 
 
-def _check_dead_letters(session: Session, name: str, settings: QueueSettings) -> None:
+def _check_dead_letters(session: SqsSession, name: str, settings: QueueSettings) -> None:
     if not (wanted := settings.dead_letter_topic):
         return
-    is_seen = session.sees(Resource.TOPIC, wanted)
+    is_seen = session.may_see(Resource.TOPIC, wanted)
     target = queue_in(session.context.cluster.image, wanted) if is_seen else None
     if target is None:
         reason = "Dead letter target does not exist."
@@ -186,10 +188,10 @@ def _check_dead_letters(session: Session, name: str, settings: QueueSettings) ->
         reason = "The RedriveAllowPolicy of the dead letter target does not allow this queue."
     else:
         return
-    raise invalid("RedrivePolicy", session.arn(wanted), reason)
+    raise invalid_parameter_error("RedrivePolicy", session.arn(wanted), reason)
 
 
-async def delete_queue(session: Session, params: Json) -> Json:
+async def delete_queue(session: SqsSession, params: Json) -> Json:
     """Delete a queue. Its topic is kept if it existed before the queue, or if other consumers still need it."""
     queue = await session.queue(params, fresh=True)
     await session.call(
@@ -199,7 +201,7 @@ async def delete_queue(session: Session, params: Json) -> Json:
     return {}
 
 
-async def purge_queue(session: Session, params: Json) -> Json:
+async def purge_queue(session: SqsSession, params: Json) -> Json:
     """Handle PurgeQueue by moving the queue's read position to the end of the topic. Unlike raftmq's Purge, this also
     removes the messages in flight, and makes a FIFO queue forget its deduplication ids.
     """
@@ -217,37 +219,39 @@ async def purge_queue(session: Session, params: Json) -> Json:
 # -- finding -----------------------------------------------------------------------------------------------------------
 
 
-async def get_queue_url(session: Session, params: Json) -> Json:
+async def get_queue_url(session: SqsSession, params: Json) -> Json:
     return {
         "QueueUrl": session.url(
-            (await session.queue_named(request_parameters.required(params, "QueueName"), fresh=True)).name
+            (await session.queue_named(request_parameters.required_text(params, "QueueName"), fresh=True)).name
         )
     }
 
 
-async def list_queues(session: Session, params: Json) -> Json:
+async def list_queues(session: SqsSession, params: Json) -> Json:
     prefix = request_parameters.text(params, "QueueNamePrefix")
     session.authorize(rpc_methods.LIST_TOPICS, admin_pb2.ListTopicsRequest())
     await session.catch_up()
     if not session.context.cluster.was_current():
         raise NotReady("this node has not yet received the current list of queues from the controller")
-    page = _page(session, params, (name for name, _ in _all(session) if name.startswith(prefix)), "QueueUrls")
+    page = _page(
+        session, params, (name for name, _ in _describable_queues(session) if name.startswith(prefix)), "QueueUrls"
+    )
     return page if page["QueueUrls"] else {}
 
 
-async def list_dead_letter_source_queues(session: Session, params: Json) -> Json:
+async def list_dead_letter_source_queues(session: SqsSession, params: Json) -> Json:
     return _page(session, params, sources_of(session, await session.queue(params, fresh=True)), "queueUrls")
 
 
-def sources_of(session: Session, queue: Queue) -> list[str]:
+def sources_of(session: SqsSession, queue: Queue) -> list[str]:
     """Return the queues that use `queue` as their dead-letter queue."""
-    return [name for name, settings in _all(session) if settings.dead_letter_topic == queue.name]
+    return [name for name, settings in _describable_queues(session) if settings.dead_letter_topic == queue.name]
 
 
-def _all(session: Session) -> list[tuple[str, QueueSettings]]:
+def _describable_queues(session: SqsSession) -> list[tuple[str, QueueSettings]]:
     """Return the queues that the caller may describe."""
     image = session.context.cluster.image
-    sees = session.calls.sees(session.caller)
+    sees = session.calls.visibility_filter(session.caller)
     settings = {group.topic_id: group.own_settings for group in image.queue_groups.values() if group.name == GROUP}
     return [
         (name, settings[topic.topic_id])
@@ -256,7 +260,7 @@ def _all(session: Session) -> list[tuple[str, QueueSettings]]:
     ]
 
 
-def _page(session: Session, params: Json, names: Iterable[str], field: str) -> Json:
+def _page(session: SqsSession, params: Json, names: Iterable[str], field: str) -> Json:
     """Return one page of queue URLs for a list operation.
 
     The token is the last name of the previous page, and as in SQS it is returned only with MaxResults.
@@ -266,7 +270,9 @@ def _page(session: Session, params: Json, names: Iterable[str], field: str) -> J
     try:
         after = base64.b64decode(token, validate=True).decode()
     except ValueError:
-        raise invalid("NextToken", token, "It is not a pagination token that this operation returned.") from None
+        raise invalid_parameter_error(
+            "NextToken", token, "It is not a pagination token that this operation returned."
+        ) from None
     remaining = sorted(name for name in names if name > after)
     page: Json = {field: [session.url(name) for name in remaining[: size or PAGE_MAX]]}
     if size and len(remaining) > size:
@@ -277,20 +283,20 @@ def _page(session: Session, params: Json, names: Iterable[str], field: str) -> J
 # -- attributes and tags -----------------------------------------------------------------------------------------------
 
 
-async def counts_of(session: Session, queue: Queue) -> list[queue_pb2.QueueCounts]:
+async def counts_of(session: SqsSession, queue: Queue) -> list[queue_pb2.QueueCounts]:
     request = queue_pb2.DescribeGroupRequest(topic=queue.name, group=GROUP)
     return list(
         (await session.call(rpc_methods.DESCRIBE_GROUP, request, group=only_group(queue), retry=True)).partitions
     )
 
 
-def visible(counts: Iterable[queue_pb2.QueueCounts]) -> int:
+def count_visible(counts: Iterable[queue_pb2.QueueCounts]) -> int:
     return sum(
         partition_counts.ready + partition_counts.unseen + partition_counts.waiting for partition_counts in counts
     )
 
 
-def _not_visible(counts: Iterable[queue_pb2.QueueCounts], queue: Queue) -> int:
+def _count_not_visible(counts: Iterable[queue_pb2.QueueCounts], queue: Queue) -> int:
     """Compute ApproximateNumberOfMessagesNotVisible: the messages in flight, plus the dead letters that have not been
     moved to a dead-letter queue.
     """
@@ -301,11 +307,11 @@ def _not_visible(counts: Iterable[queue_pb2.QueueCounts], queue: Queue) -> int:
     )
 
 
-async def get_queue_attributes(session: Session, params: Json) -> Json:
+async def get_queue_attributes(session: SqsSession, params: Json) -> Json:
     queue = await session.queue(params, fresh=True)
     wanted = set(request_parameters.texts(params, "AttributeNames"))
     if unknown := wanted - attributes.NAMES:
-        raise attributes.unknown(min(unknown))
+        raise attributes.unknown_attribute_error(min(unknown))
     values = attributes.describe(queue.settings, queue.label, session.arn)
     for name, limit in attributes.topic_limits(queue.topic, queue.settings).items():
         values[name] = str(min(int(values[name]), limit))
@@ -315,8 +321,8 @@ async def get_queue_attributes(session: Session, params: Json) -> Json:
     if not wanted.isdisjoint(("All", *COUNTS)):
         counts = await counts_of(session, queue)
         numbers = (
-            visible(counts),
-            _not_visible(counts, queue),
+            count_visible(counts),
+            _count_not_visible(counts, queue),
             sum(partition_counts.delayed for partition_counts in counts),
         )
         values.update(zip(COUNTS, map(str, numbers), strict=True))
@@ -326,7 +332,7 @@ async def get_queue_attributes(session: Session, params: Json) -> Json:
     return {"Attributes": values} if values else {}
 
 
-async def set_queue_attributes(session: Session, params: Json) -> Json:
+async def set_queue_attributes(session: SqsSession, params: Json) -> Json:
     """Handle SetQueueAttributes: update the raftmq queue settings, and then the stored SQS metadata. Each write is
     conditional on the version that was read.
 
@@ -335,11 +341,11 @@ async def set_queue_attributes(session: Session, params: Json) -> Json:
     queue = await session.queue(params, fresh=True)
     given = request_parameters.text_mapping(params, "Attributes")
     if not given:
-        raise missing("Attributes")
+        raise missing_parameter_error("Attributes")
     session.authorize(rpc_methods.ALTER_TOPIC, admin_pb2.AlterTopicRequest(name=queue.name))
     attributes.check_topic_limits(queue.topic, queue.settings, given)
     had_dead_letters = bool(queue.settings.dead_letter_topic)
-    changed = partial(attributes.changed, given=given, cluster_version=_version(session))
+    changed = partial(attributes.apply_attributes, given=given, cluster_version=_version(session))
     while (settings := changed(queue.settings, queue.label)[0]) != queue.settings:
         is_resumed = settings.deliveries_max and queue.label.suspended_receives
         if is_resumed or settings.dead_letter_topic != queue.settings.dead_letter_topic:
@@ -348,7 +354,7 @@ async def set_queue_attributes(session: Session, params: Json) -> Json:
             await _set_group(session, queue, settings)
             break
         except UnexpectedVersion:
-            queue = await session.again(queue)
+            queue = await session.reload_queue(queue)
     modified = {"modified_s": _now_s(session)}
     await session.relabel(queue, lambda label: changed(settings, label)[1].model_copy(update=modified))
     await session.catch_up()
@@ -357,7 +363,7 @@ async def set_queue_attributes(session: Session, params: Json) -> Json:
     return {}
 
 
-async def _return_dead_letters(session: Session, queue: Queue) -> None:
+async def _return_dead_letters(session: SqsSession, queue: Queue) -> None:
     """Redeliver the messages that were waiting to move to a dead-letter queue when the redrive policy was removed."""
     request = queue_pb2.RedriveRequest(topic=queue.name, group=GROUP, max_messages=REDRIVE_MAX)
     request.filter.reason = "TOO_MANY_DELIVERIES"
@@ -366,7 +372,7 @@ async def _return_dead_letters(session: Session, queue: Queue) -> None:
             raise grpc_status.from_message(partition.error)
 
 
-async def _set_group(session: Session, queue: Queue, settings: QueueSettings) -> None:
+async def _set_group(session: SqsSession, queue: Queue, settings: QueueSettings) -> None:
     request = queue_pb2.SetGroupRequest(
         topic=queue.name, group=GROUP, settings=settings_to_proto(settings), expected_version=queue.group.version
     )
@@ -376,24 +382,24 @@ async def _set_group(session: Session, queue: Queue, settings: QueueSettings) ->
         if error.field != "settings.dead_letter_topic":
             raise
         reason = "Dead letter target does not exist: set another RedrivePolicy, or an empty one."
-        raise invalid("RedrivePolicy", session.arn(settings.dead_letter_topic), reason) from None
+        raise invalid_parameter_error("RedrivePolicy", session.arn(settings.dead_letter_topic), reason) from None
 
 
-async def list_queue_tags(session: Session, params: Json) -> Json:
+async def list_queue_tags(session: SqsSession, params: Json) -> Json:
     tags = (await session.queue(params, fresh=True)).label.tags
     return {"Tags": dict(tags)} if tags else {}
 
 
-async def tag_queue(session: Session, params: Json) -> Json:
+async def tag_queue(session: SqsSession, params: Json) -> Json:
     queue = await session.queue(params, fresh=True)
     tags = request_parameters.text_mapping(params, "Tags")
     if not tags:
-        raise missing("Tags")
+        raise missing_parameter_error("Tags")
     await session.relabel(queue, lambda label: attributes.with_tags(label, label.tags | tags, queue.name))
     return {}
 
 
-async def untag_queue(session: Session, params: Json) -> Json:
+async def untag_queue(session: SqsSession, params: Json) -> Json:
     queue = await session.queue(params, fresh=True)
     keys = set(request_parameters.texts(params, "TagKeys"))
     if not keys:

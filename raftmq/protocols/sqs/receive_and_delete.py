@@ -20,9 +20,15 @@ from raftmq.node.broker.queues.receive import BYTES_MAX, partition_of, release_u
 from raftmq.protocols.client_context import CALL_MS, RETRY_PAUSE_S
 from raftmq.protocols.sqs import record_mapping, request_parameters
 from raftmq.protocols.sqs.attributes import ACCOUNT, GROUP, VISIBILITY_S_MAX, Queue, lease_ms_of
-from raftmq.protocols.sqs.errors import SqsError, invalid, missing, shown, to_sqs_error
+from raftmq.protocols.sqs.errors import (
+    SqsError,
+    format_value,
+    invalid_parameter_error,
+    missing_parameter_error,
+    to_sqs_error,
+)
 from raftmq.protocols.sqs.request_parameters import ENTRIES_MAX, Json
-from raftmq.protocols.sqs.session import Session, only_group
+from raftmq.protocols.sqs.session import SqsSession, only_group
 from raftmq.protocols.sqs.shared_state import SqsContext
 from raftmq.protocols.sqs.stored_attributes import WAIT_S_MAX
 from raftmq.v1 import queue_pb2
@@ -38,7 +44,7 @@ _NOTHING = queue_pb2.ReceiveResponse()
 # -- receiving ---------------------------------------------------------------------------------------------------------
 
 
-async def receive_message(session: Session, params: Json) -> Json:
+async def receive_message(session: SqsSession, params: Json) -> Json:
     queue = await session.queue(params)
     count = request_parameters.number(params, "MaxNumberOfMessages", 1, ENTRIES_MAX, 1)
     wait_s = request_parameters.number(params, "WaitTimeSeconds", 0, WAIT_S_MAX, queue.label.wait_s)
@@ -69,13 +75,13 @@ async def receive_message(session: Session, params: Json) -> Json:
         return {}
     if not visibility_s:
         with suppress(RaftmqError):  # on failure, they reappear when the shortest lease expires
-            await _hide(session, queue, [message.token for message in messages], 0)
+            await _change_visibility(session, queue, [message.token for message in messages], 0)
     session.context.messages["received"] += len(messages)
     return {"Messages": [formatter.format(message) for message in messages]}
 
 
 async def _poll(
-    session: Session, queue: Queue, request: queue_pb2.ReceiveRequest, wait_s: int, *, gives_back: bool
+    session: SqsSession, queue: Queue, request: queue_pb2.ReceiveRequest, wait_s: int, *, gives_back: bool
 ) -> queue_pb2.ReceiveResponse:
     """Receive messages with long polling, waiting up to `wait_s` seconds for the first one.
 
@@ -92,7 +98,7 @@ async def _poll(
                 return await _receive(session, queue, request, wait_s)
             except asyncio.CancelledError:
                 if gives_back:
-                    _give_back(context, queue, request)
+                    _release_messages(context, queue, request)
                 raise
             finally:
                 context.polls.discard(poll)
@@ -100,7 +106,7 @@ async def _poll(
         return _NOTHING
 
 
-def _give_back(context: SqsContext, queue: Queue, request: queue_pb2.ReceiveRequest) -> None:
+def _release_messages(context: SqsContext, queue: Queue, request: queue_pb2.ReceiveRequest) -> None:
     """Release the messages that a cancelled long poll has leased, so that they become visible again.
 
     The leader normally does this, unless its response was already on the way from another node or delayed by a quota.
@@ -110,7 +116,7 @@ def _give_back(context: SqsContext, queue: Queue, request: queue_pb2.ReceiveRequ
 
 
 async def _receive(
-    session: Session, queue: Queue, request: queue_pb2.ReceiveRequest, wait_s: int
+    session: SqsSession, queue: Queue, request: queue_pb2.ReceiveRequest, wait_s: int
 ) -> queue_pb2.ReceiveResponse:
     """Receive messages. After a leader change, continue for the rest of the wait time."""
     loop = asyncio.get_running_loop()
@@ -134,7 +140,7 @@ async def _receive(
 class MessageFormatter:
     """Converts leased records to SQS messages, with the attributes that one request asks for."""
 
-    def __init__(self, session: Session, queue: Queue, params: Json) -> None:
+    def __init__(self, session: SqsSession, queue: Queue, params: Json) -> None:
         self._session = session
         self._seals = session.seals
         self._is_fifo = queue.is_fifo
@@ -153,7 +159,7 @@ class MessageFormatter:
         """
         record = message.record
         headers = record_mapping.system_headers(record, self._seals, message.append_time_ms)
-        body, attributes = record_mapping.body_in(record)
+        body, attributes = record_mapping.to_sqs_body(record)
         place = (message.partition, message.offset)
         is_restored = self._session.is_restored(message.append_time_ms)
         result: Json = {
@@ -165,7 +171,9 @@ class MessageFormatter:
         if self._system and (system := self._system_attributes(message, headers)):
             result["Attributes"] = system
         if self._selection:
-            attributes = self._selection.of(record_mapping.attributes_in(record, headers, attributes)) | attributes
+            attributes = (
+                self._selection.select(record_mapping.to_sqs_attributes(record, headers, attributes)) | attributes
+            )
         if attributes:
             result["MessageAttributes"] = record_mapping.attributes_as_json(attributes)
             result["MD5OfMessageAttributes"] = record_mapping.attributes_digest(attributes)
@@ -199,7 +207,7 @@ def _tokens(queue: Queue, entries: Sequence[Json], *, is_batch: bool) -> list[by
 
 def _token(queue: Queue, group: bytes, handle: object, *, is_batch: bool) -> bytes | SqsError:
     if not handle:
-        return missing("ReceiptHandle")
+        return missing_parameter_error("ReceiptHandle")
     if isinstance(handle, str) and len(handle) <= _HANDLE_MAX:
         try:
             data = a2b_base64(handle, strict_mode=True)
@@ -208,7 +216,7 @@ def _token(queue: Queue, group: bytes, handle: object, *, is_batch: bool) -> byt
                 return token
         except (ValueError, InvalidArgument):
             pass
-    problem = f'"{shown(handle)}" is not a valid receipt handle' if is_batch else "is invalid"
+    problem = f'"{format_value(handle)}" is not a valid receipt handle' if is_batch else "is invalid"
     return SqsError("ReceiptHandleIsInvalid", f"The input receipt handle {problem}.")
 
 
@@ -219,17 +227,21 @@ def _failures(response: Any) -> dict[int, RaftmqError]:
 # -- deleting ----------------------------------------------------------------------------------------------------------
 
 
-async def delete_message(session: Session, params: Json) -> Json:
-    return request_parameters.only(await _delete(session, await session.queue(params), [params], is_batch=False))
+async def delete_message(session: SqsSession, params: Json) -> Json:
+    return request_parameters.unwrap_single(
+        await _delete(session, await session.queue(params), [params], is_batch=False)
+    )
 
 
-async def delete_message_batch(session: Session, params: Json) -> Json:
+async def delete_message_batch(session: SqsSession, params: Json) -> Json:
     queue = await session.queue(params)
     entries = request_parameters.entries(params, "DeleteMessageBatch")
     return request_parameters.results(entries, await _delete(session, queue, entries, is_batch=True))
 
 
-async def _delete(session: Session, queue: Queue, entries: Sequence[Json], *, is_batch: bool) -> list[Json | SqsError]:
+async def _delete(
+    session: SqsSession, queue: Queue, entries: Sequence[Json], *, is_batch: bool
+) -> list[Json | SqsError]:
     """Delete the messages that the receipt handles identify.
 
     A handle is stale once its message has been delivered again and is still in flight. As in SQS, only a FIFO queue
@@ -252,24 +264,28 @@ async def _delete(session: Session, queue: Queue, entries: Sequence[Json], *, is
         session.context.messages["deleted_too_late"] += 1
         if queue.is_fifo:
             handle = entries[position]["ReceiptHandle"]
-            outcomes[position] = invalid("ReceiptHandle", handle, "The receipt handle has expired.")
+            outcomes[position] = invalid_parameter_error("ReceiptHandle", handle, "The receipt handle has expired.")
     return outcomes
 
 
 # -- visibility --------------------------------------------------------------------------------------------------------
 
 
-async def change_message_visibility(session: Session, params: Json) -> Json:
-    return request_parameters.only(await _change(session, await session.queue(params), [params], is_batch=False))
+async def change_message_visibility(session: SqsSession, params: Json) -> Json:
+    return request_parameters.unwrap_single(
+        await _change(session, await session.queue(params), [params], is_batch=False)
+    )
 
 
-async def change_message_visibility_batch(session: Session, params: Json) -> Json:
+async def change_message_visibility_batch(session: SqsSession, params: Json) -> Json:
     queue = await session.queue(params)
     entries = request_parameters.entries(params, "ChangeMessageVisibilityBatch")
     return request_parameters.results(entries, await _change(session, queue, entries, is_batch=True))
 
 
-async def _change(session: Session, queue: Queue, entries: Sequence[Json], *, is_batch: bool) -> list[Json | SqsError]:
+async def _change(
+    session: SqsSession, queue: Queue, entries: Sequence[Json], *, is_batch: bool
+) -> list[Json | SqsError]:
     """Change visibility timeouts, with one broker call for each distinct timeout.
 
     Giving a message back after its timeout has ended succeeds, because that has already happened. Extending such a
@@ -282,7 +298,7 @@ async def _change(session: Session, queue: Queue, entries: Sequence[Json], *, is
             if (
                 seconds := request_parameters.number(entries[position], "VisibilityTimeout", 0, VISIBILITY_S_MAX, None)
             ) is None:
-                raise missing("VisibilityTimeout")
+                raise missing_parameter_error("VisibilityTimeout")
             if isinstance(token, SqsError):
                 raise token
             by_time.setdefault(seconds, {})[position] = token
@@ -290,17 +306,19 @@ async def _change(session: Session, queue: Queue, entries: Sequence[Json], *, is
             outcomes[position] = sqs_error
     for seconds, tokens in by_time.items():
         positions = list(tokens)
-        for number, error in (await _hide(session, queue, list(tokens.values()), seconds)).items():
+        for number, error in (await _change_visibility(session, queue, list(tokens.values()), seconds)).items():
             position = positions[number]
             if not isinstance(error, LeaseExpired):
                 outcomes[position] = to_sqs_error(error)
             elif seconds:
-                gone = invalid("ReceiptHandle", entries[position]["ReceiptHandle"], _NOT_IN_FLIGHT)
+                gone = invalid_parameter_error("ReceiptHandle", entries[position]["ReceiptHandle"], _NOT_IN_FLIGHT)
                 outcomes[position] = SqsError("ReceiptHandleIsInvalid", gone.text) if is_batch else gone
     return outcomes
 
 
-async def _hide(session: Session, queue: Queue, tokens: Sequence[bytes], seconds: int) -> dict[int, RaftmqError]:
+async def _change_visibility(
+    session: SqsSession, queue: Queue, tokens: Sequence[bytes], seconds: int
+) -> dict[int, RaftmqError]:
     request = queue_pb2.ExtendRequest(topic=queue.name, group=GROUP, tokens=tokens, alone=True)
     request.lease.FromSeconds(seconds)
     return _failures(await session.call(rpc_methods.EXTEND, request, group=only_group(queue), retry=True))

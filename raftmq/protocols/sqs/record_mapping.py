@@ -34,7 +34,7 @@ from raftmq.core.records.headers import (
     split_long_value,
 )
 from raftmq.protocols.sqs import request_parameters
-from raftmq.protocols.sqs.errors import SqsError, missing, shown
+from raftmq.protocols.sqs.errors import SqsError, format_value, missing_parameter_error
 from raftmq.protocols.sqs.request_parameters import FORBIDDEN, Json
 from raftmq.v1 import types_pb2
 
@@ -75,7 +75,7 @@ def body_of(params: Json) -> bytes:
     """Return the message body. Raise SqsError if it is missing or has forbidden characters."""
     body = params.get("MessageBody")
     if not body or not isinstance(body, str):
-        raise missing("MessageBody")
+        raise missing_parameter_error("MessageBody")
     if FORBIDDEN.search(body):
         raise SqsError("InvalidMessageContents", "The message contains characters outside the allowed set.")
     return body.encode()
@@ -85,15 +85,17 @@ def attributes_of(params: Json, count_max: int = ATTRIBUTES_MAX) -> Attributes:
     """Return the message attributes. Raise SqsError if they are invalid."""
     given = request_parameters.mapping(params, "MessageAttributes")
     if len(given) > count_max:
-        raise _bad(f"Number of message attributes [{len(given)}] exceeds the allowed maximum [{count_max}].")
+        raise _invalid_value_error(
+            f"Number of message attributes [{len(given)}] exceeds the allowed maximum [{count_max}]."
+        )
     for name in given:
         if not _NAME.fullmatch(name) or len(name.encode()) > HEADER_NAME_BYTES_MAX:
-            raise _bad(
-                f"The message attribute name '{shown(name)}' is invalid. Attribute name can contain A-Z, a-z, 0-9, "
-                "underscore (_), hyphen (-), and period (.) characters."
+            raise _invalid_value_error(
+                f"The message attribute name '{format_value(name)}' is invalid. Attribute name can contain A-Z, a-z, "
+                f"0-9, underscore (_), hyphen (-), and period (.) characters."
             )
         if _RESERVED.match(name):
-            raise _bad(
+            raise _invalid_value_error(
                 f"The message attribute name '{name}' is reserved, or has a leading, trailing or repeated period."
             )
     return {name: _attribute(name, request_parameters.mapping(given, name)) for name in given}
@@ -107,15 +109,17 @@ def trace_of(params: Json) -> Attributes:
         name != "AWSTraceHeader" or kind != "String" or len(value) > TRACE_MAX
         for name, (kind, value) in attributes.items()
     ):
-        raise _bad(f"The only message system attribute is AWSTraceHeader, a String of at most {TRACE_MAX} bytes.")
+        raise _invalid_value_error(
+            f"The only message system attribute is AWSTraceHeader, a String of at most {TRACE_MAX} bytes."
+        )
     return attributes
 
 
 def _attribute(name: str, given: Json) -> tuple[str, bytes]:
     kind = request_parameters.text(given, "DataType")
-    about = f"The message attribute '{shown(name)}'"
+    about = f"The message attribute '{format_value(name)}'"
     if not _TYPE.fullmatch(kind):
-        raise _bad(
+        raise _invalid_value_error(
             f"{about} has an invalid message attribute type, the set of supported type prefixes is Binary, Number, and "
             "String."
         )
@@ -123,18 +127,18 @@ def _attribute(name: str, given: Json) -> tuple[str, bytes]:
         try:
             value = base64.b64decode(request_parameters.text(given, "BinaryValue"), validate=True)
         except ValueError:
-            raise _bad(f"{about} has a value that is not valid base64.") from None
+            raise _invalid_value_error(f"{about} has a value that is not valid base64.") from None
     else:
         text = request_parameters.text(given, "StringValue")
         if kind[0] == "N" and not _NUMBER.fullmatch(text):
-            raise _bad(f"{about} has a value that is not a number.")
+            raise _invalid_value_error(f"{about} has a value that is not a number.")
         value = text.encode()
     if not value:
-        raise _bad(f"{about} must contain a non-empty value of type '{kind.partition('.')[0]}'.")
+        raise _invalid_value_error(f"{about} must contain a non-empty value of type '{kind.partition('.')[0]}'.")
     return kind, value
 
 
-def _bad(problem: str) -> SqsError:
+def _invalid_value_error(problem: str) -> SqsError:
     return SqsError("InvalidParameterValue", problem)
 
 
@@ -173,11 +177,16 @@ def attributes_digest(attributes: Attributes) -> str:
     """Return the MD5 digest that SDKs verify, over the attributes in name order with each part length-prefixed."""
     parts = []
     for name, (kind, value) in sorted(attributes.items()):
-        parts += [_sized(name.encode()), _sized(kind.encode()), b"\2" if kind[0] == "B" else b"\1", _sized(value)]
+        parts += [
+            _length_prefixed(name.encode()),
+            _length_prefixed(kind.encode()),
+            b"\2" if kind[0] == "B" else b"\1",
+            _length_prefixed(value),
+        ]
     return digest(b"".join(parts))
 
 
-def _sized(data: bytes) -> bytes:
+def _length_prefixed(data: bytes) -> bytes:
     return len(data).to_bytes(4, "big") + data
 
 
@@ -196,7 +205,7 @@ def origin_of(cluster_id: str, topic_id: int) -> bytes:
     return blake2b(f"{cluster_id}/{topic_id}".encode(), digest_size=8).hexdigest().encode()
 
 
-def id_at(origin: bytes, partition: int, offset: int) -> str:
+def message_id_at(origin: bytes, partition: int, offset: int) -> str:
     """Derive a MessageId from a record's position, for a record that has no stored id.
 
     FIFO queues use this: the sender of a duplicate must get the id of the original, of which only the offset is
@@ -221,7 +230,7 @@ def text_of(value: bytes | None) -> str | None:
     return None if text is None or FORBIDDEN.search(text) else text
 
 
-def body_in(record: types_pb2.Record) -> tuple[str, Attributes]:
+def to_sqs_body(record: types_pb2.Record) -> tuple[str, Attributes]:
     """Convert a record's value to an SQS message body. Also return the message attributes that mark the body as
     base64-encoded or the record as a tombstone, if any.
     """
@@ -248,11 +257,11 @@ def system_headers(record: types_pb2.Record, seals: Seals, append_time_ms: int) 
     another one.
     """
     headers = {name: value for name, value in headers_of(record) if name in _SEALED or name in (SOURCE, TRACE)}
-    if not headers.keys().isdisjoint(_SEALED) and not seals.vouch_for(SQS_SEAL, record, append_time_ms):
+    if not headers.keys().isdisjoint(_SEALED) and not seals.is_trusted(SQS_SEAL, record, append_time_ms):
         headers = {name: value for name, value in headers.items() if name not in _SEALED}
     if not headers.keys().isdisjoint(_IDENTITY) and _has_copied_headers(record):
         headers = {name: value for name, value in headers.items() if name not in _IDENTITY}
-    if SOURCE in headers and not seals.vouch_for(DEAD_LETTER_SEAL, record, append_time_ms):
+    if SOURCE in headers and not seals.is_trusted(DEAD_LETTER_SEAL, record, append_time_ms):
         del headers[SOURCE]
     return headers
 
@@ -283,10 +292,10 @@ def message_id(
     if first != origin and SOURCE in headers:
         earliest = {header.name: header.value for header in reversed(record.headers)}
         return _id_at(first, *(earliest.get(name, b"") for name in _PLACE))
-    return id_at(first if is_restored or record.source_append_time_ms else origin, partition, offset)
+    return message_id_at(first if is_restored or record.source_append_time_ms else origin, partition, offset)
 
 
-def attributes_in(record: types_pb2.Record, system: Mapping[str, bytes], marks: Attributes) -> Attributes:
+def to_sqs_attributes(record: types_pb2.Record, system: Mapping[str, bytes], marks: Attributes) -> Attributes:
     """Convert a record's headers to SQS message attributes, and add the attributes in `marks`, which flag a base64 body
     or a tombstone.
 
@@ -338,7 +347,7 @@ class Selection:
     def __bool__(self) -> bool:
         return bool(self._names)
 
-    def of(self, attributes: Attributes) -> Attributes:
+    def select(self, attributes: Attributes) -> Attributes:
         return {
             name: attribute
             for name, attribute in attributes.items()
@@ -355,7 +364,9 @@ def attributes_as_json(attributes: Attributes) -> Json:
     }
 
 
-def moved(record: types_pb2.Record, system: Mapping[str, bytes], message_id: str, seals: Seals) -> types_pb2.Record:
+def copy_for_move(
+    record: types_pb2.Record, system: Mapping[str, bytes], message_id: str, seals: Seals
+) -> types_pb2.Record:
     """Copy a dead letter into a new record with the given MessageId, for a message move task.
 
     Of the headers that the new seal protects, it keeps only those among the verified `system` headers.

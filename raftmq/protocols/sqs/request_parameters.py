@@ -10,7 +10,7 @@ import re
 from collections.abc import Sequence
 from typing import Any, TypeVar
 
-from raftmq.protocols.sqs.errors import SqsError, invalid, missing
+from raftmq.protocols.sqs.errors import SqsError, invalid_parameter_error, missing_parameter_error
 
 T = TypeVar("T")
 Json = dict[str, Any]
@@ -40,25 +40,25 @@ def _has_few_values(source: str) -> bool:
     Each value but the first follows a comma or a bracket. Such characters within strings are excluded only if the count
     is too high.
     """
-    if len(source) < VALUES_MAX or _marks(source) < VALUES_MAX:
+    if len(source) < VALUES_MAX or _count_json_separators(source) < VALUES_MAX:
         return True
     pieces = source.replace("\\\\", "").replace('\\"', "").split('"', 4 * VALUES_MAX)
-    return _marks("".join(pieces[::2])) < VALUES_MAX
+    return _count_json_separators("".join(pieces[::2])) < VALUES_MAX
 
 
-def _marks(source: str) -> int:
+def _count_json_separators(source: str) -> int:
     return source.count(",") + source.count("[") + source.count("{")
 
 
 def text(params: Json, name: str) -> str:
     """Return a string parameter, or an empty string if it is absent."""
     value = params.get(name)
-    return "" if value is None else _checked(name, value)
+    return "" if value is None else _validate_text(name, value)
 
 
-def required(params: Json, name: str) -> str:
+def required_text(params: Json, name: str) -> str:
     if not (value := text(params, name)):
-        raise missing(name)
+        raise missing_parameter_error(name)
     return value
 
 
@@ -67,7 +67,7 @@ def number(params: Json, name: str, low: int, high: int, default: T) -> int | T:
     if value is None:
         return default
     if type(value) is not int or not low <= value <= high:
-        raise invalid(name, value, f"{name} must be >= {low} and <= {high}.")
+        raise invalid_parameter_error(name, value, f"{name} must be >= {low} and <= {high}.")
     return value
 
 
@@ -76,8 +76,8 @@ def texts(params: Json, name: str) -> list[str]:
     if values is None:
         return []
     if not isinstance(values, list) or len(values) > TEXTS_MAX:
-        raise invalid(name, values, f"Must be a list of at most {TEXTS_MAX} strings.")
-    return [_checked(name, value) for value in values]
+        raise invalid_parameter_error(name, values, f"Must be a list of at most {TEXTS_MAX} strings.")
+    return [_validate_text(name, value) for value in values]
 
 
 def mapping(params: Json, name: str) -> Json:
@@ -85,17 +85,17 @@ def mapping(params: Json, name: str) -> Json:
     if values is None:
         return {}
     if not isinstance(values, dict) or len(values) > TEXTS_MAX:
-        raise invalid(name, values, f"Must be a map of at most {TEXTS_MAX} entries.")
+        raise invalid_parameter_error(name, values, f"Must be a map of at most {TEXTS_MAX} entries.")
     return values
 
 
 def text_mapping(params: Json, name: str) -> dict[str, str]:
-    return {_checked(name, key): _checked(name, value) for key, value in mapping(params, name).items()}
+    return {_validate_text(name, key): _validate_text(name, value) for key, value in mapping(params, name).items()}
 
 
-def _checked(name: str, value: object) -> str:
+def _validate_text(name: str, value: object) -> str:
     if not isinstance(value, str):
-        raise invalid(name, value, "Must be a string.")
+        raise invalid_parameter_error(name, value, "Must be a string.")
     if FORBIDDEN.search(value):
         raise SqsError("InvalidParameterValue", f"The parameter {name} contains characters outside the allowed set.")
     return value
@@ -107,7 +107,7 @@ def entries(params: Json, operation: str) -> list[Json]:
     if not batch_entries:
         raise SqsError("EmptyBatchRequest", f"There should be at least one {operation}RequestEntry in the request.")
     if not isinstance(batch_entries, list):
-        raise invalid("Entries", batch_entries, "Must be a list.")
+        raise invalid_parameter_error("Entries", batch_entries, "Must be a list.")
     if len(batch_entries) > ENTRIES_MAX:
         problem = f"Maximum number of entries per request are {ENTRIES_MAX}. You have sent {len(batch_entries)}."
         raise SqsError("TooManyEntriesInBatchRequest", problem)
@@ -139,7 +139,7 @@ def results(batch: Sequence[Json], outcomes: Sequence[Json | SqsError]) -> Json:
     return {"Successful": successful, "Failed": failed}
 
 
-def only(outcomes: Sequence[Json | SqsError]) -> Json:
+def unwrap_single(outcomes: Sequence[Json | SqsError]) -> Json:
     """Unwrap a batch of one entry: return the entry's result, or raise its error."""
     (outcome,) = outcomes
     if isinstance(outcome, SqsError):

@@ -18,9 +18,9 @@ from raftmq.core.records.batch import partition_for_key, seal_batch
 from raftmq.core.records.header_signatures import SQS_SEAL
 from raftmq.protocols.sqs import record_mapping, request_parameters
 from raftmq.protocols.sqs.attributes import Queue
-from raftmq.protocols.sqs.errors import SqsError, invalid, missing
+from raftmq.protocols.sqs.errors import SqsError, invalid_parameter_error, missing_parameter_error
 from raftmq.protocols.sqs.request_parameters import Json
-from raftmq.protocols.sqs.session import Session
+from raftmq.protocols.sqs.session import SqsSession
 from raftmq.protocols.sqs.stored_attributes import DELAY_S_MAX, MESSAGE_BYTES_MAX
 from raftmq.v1 import broker_pb2, types_pb2
 
@@ -43,15 +43,15 @@ class OutgoingMessage:
     """The id that it would have under the other DeduplicationScope, which the queue may have had until recently."""
 
 
-async def send_message(session: Session, params: Json) -> Json:
+async def send_message(session: SqsSession, params: Json) -> Json:
     queue = await session.queue(params)
-    message = outgoing(session, queue, params)
+    message = parse_outgoing_message(session, queue, params)
     _check_size(queue, message)
     await append(session, queue, [message])
     return message.result
 
 
-async def send_message_batch(session: Session, params: Json) -> Json:
+async def send_message_batch(session: SqsSession, params: Json) -> Json:
     queue = await session.queue(params)
     entries = request_parameters.entries(params, "SendMessageBatch")
     outcomes: list[Json | SqsError] = []
@@ -61,7 +61,7 @@ async def send_message_batch(session: Session, params: Json) -> Json:
         if queue.is_fifo:
             _require_fifo_fields(queue, entry)  # as in SQS, this fails the whole batch
         try:
-            message = outgoing(session, queue, entry)
+            message = parse_outgoing_message(session, queue, entry)
             size += message.size
             _check_size(queue, message)
         except SqsError as sqs_error:
@@ -86,7 +86,7 @@ def _check_size(queue: Queue, message: OutgoingMessage) -> None:
 def _require_fifo_fields(queue: Queue, params: Json) -> None:
     """Raise SqsError unless the message has the group id and deduplication id that a FIFO queue needs."""
     if not params.get("MessageGroupId"):
-        raise missing("MessageGroupId")
+        raise missing_parameter_error("MessageGroupId")
     if not params.get("MessageDeduplicationId") and "ContentBasedDeduplication" not in queue.label.texts:
         raise SqsError(
             "InvalidParameterValue",
@@ -97,12 +97,14 @@ def _require_fifo_fields(queue: Queue, params: Json) -> None:
 
 def _token(params: Json, name: str) -> str:
     if (value := request_parameters.text(params, name)) and not _TOKEN.fullmatch(value):
-        raise invalid(name, value, "It can only include alphanumeric and punctuation characters. 1 to 128 in length.")
+        raise invalid_parameter_error(
+            name, value, "It can only include alphanumeric and punctuation characters. 1 to 128 in length."
+        )
     return value
 
 
-def outgoing(
-    session: Session, queue: Queue, params: Json, attributes_max: int = record_mapping.ATTRIBUTES_MAX
+def parse_outgoing_message(
+    session: SqsSession, queue: Queue, params: Json, attributes_max: int = record_mapping.ATTRIBUTES_MAX
 ) -> OutgoingMessage:
     """Validate the message of SendMessage or of a batch entry, and raise SqsError if it is invalid."""
     body = record_mapping.body_of(params)
@@ -125,7 +127,7 @@ def outgoing(
     deduplication_id = _token(params, "MessageDeduplicationId")
     if queue.is_fifo:
         if delay_s:
-            raise invalid("DelaySeconds", delay_s, _NOT_FOR_THIS_TYPE)
+            raise invalid_parameter_error("DelaySeconds", delay_s, _NOT_FOR_THIS_TYPE)
         _require_fifo_fields(queue, params)
         delay_s = None
         deduplication_id = deduplication_id or sha256(body).hexdigest()
@@ -137,7 +139,7 @@ def outgoing(
         ids = deduplication_id, sha256(f"{group} {deduplication_id}".encode()).hexdigest()
         message.deduplication_id, message.former_id = ids[::-1] if "DeduplicationScope" in queue.label.texts else ids
     elif deduplication_id:
-        raise invalid("MessageDeduplicationId", deduplication_id, _NOT_FOR_THIS_TYPE)
+        raise invalid_parameter_error("MessageDeduplicationId", deduplication_id, _NOT_FOR_THIS_TYPE)
     else:
         message.result["MessageId"] = message_id = record_mapping.new_id()
         record.headers.add(name=record_mapping.ID, value=message_id.encode())
@@ -158,7 +160,7 @@ def _own_delay_ms(queue: Queue, delay_s: int | None) -> int:
     return 0 if delay_s is None else 1000 * (delay_s or -1)
 
 
-async def append(session: Session, queue: Queue, messages: Sequence[OutgoingMessage]) -> None:
+async def append(session: SqsSession, queue: Queue, messages: Sequence[OutgoingMessage]) -> None:
     """Append `messages` to the queue's topic, and fill in each one's SendMessage result. This can raise RaftmqError."""
     together = [messages[0].result.get("MessageId", "")] * len(messages)
     for partition, positions in by_partition(queue, [message.record for message in messages], together).items():
@@ -179,7 +181,7 @@ async def append(session: Session, queue: Queue, messages: Sequence[OutgoingMess
         if batch[0].deduplication_id:
             origin = record_mapping.origin_of(session.context.cluster.cluster_id, queue.topic.topic_id)
             for message, place in zip(batch, receipt.places, strict=True):
-                message.result["MessageId"] = record_mapping.id_at(origin, partition, place.offset)
+                message.result["MessageId"] = record_mapping.message_id_at(origin, partition, place.offset)
                 message.result["SequenceNumber"] = record_mapping.sequence_number(place.offset)
                 duplicates += place.duplicate
         session.context.messages["sent"] += len(batch) - duplicates

@@ -11,7 +11,7 @@ from raftmq.protocols.sqs.shared_state import SqsContext
 
 if TYPE_CHECKING:
     from raftmq.protocols.sqs.handler import RequestHandler
-    from raftmq.protocols.sqs.http_server import Connection
+    from raftmq.protocols.sqs.http_server import SqsConnection
 
 
 class SqsFrontEnd(FrontEnd):
@@ -19,7 +19,7 @@ class SqsFrontEnd(FrontEnd):
 
     def __init__(self, context: SqsContext, connections_max: int) -> None:
         self.context = context
-        self.connections: ConnectionRegistry[Connection] = ConnectionRegistry("sqs", connections_max)
+        self.connections: ConnectionRegistry[SqsConnection] = ConnectionRegistry("sqs", connections_max)
         self._handler: RequestHandler | None = None
 
     async def load(self) -> None:

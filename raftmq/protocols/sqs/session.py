@@ -28,7 +28,7 @@ REGION = "us-east-1"
 """The region of a request that names none."""
 
 
-class Session(ClientContext):
+class SqsSession(ClientContext):
     """The client context of one SQS or SNS request, or of one step of a move task.
 
     `address` is the endpoint URL at which the client reached this node, and `region` is the region that it signed for.
@@ -96,7 +96,7 @@ class Session(ClientContext):
 
     async def queue(self, params: Json, *, fresh: bool = False) -> Queue:
         """Return the queue that the request's `QueueUrl` names, or raise SqsError or RaftmqError."""
-        return await self.queue_named(name_in_url(request_parameters.required(params, "QueueUrl")), fresh=fresh)
+        return await self.queue_named(name_in_url(request_parameters.required_text(params, "QueueUrl")), fresh=fresh)
 
     async def queue_named(self, name: str, *, fresh: bool = False) -> Queue:
         """Return a queue, or raise SqsError or RaftmqError.
@@ -130,10 +130,10 @@ class Session(ClientContext):
                 await self.call(rpc_methods.ALTER_TOPIC, request, retry=True)
                 return
             except UnexpectedVersion:
-                queue = await self.again(queue)
+                queue = await self.reload_queue(queue)
         self.authorize(rpc_methods.ALTER_TOPIC, admin_pb2.AlterTopicRequest(name=queue.name))
 
-    async def again(self, queue: Queue) -> Queue:
+    async def reload_queue(self, queue: Queue) -> Queue:
         """Reload `queue` after a concurrent change. This can raise SqsError or RaftmqError."""
         current = await self.queue_named(queue.name, fresh=True)
         if current.group.id != queue.group.id:

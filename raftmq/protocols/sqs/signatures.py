@@ -21,7 +21,7 @@ from urllib.parse import quote
 
 from raftmq.common.frozen_dataclass import frozen
 from raftmq.protocols.sqs.errors import SqsError
-from raftmq.protocols.sqs.query_protocol import pairs
+from raftmq.protocols.sqs.query_protocol import parse_form
 
 ALGORITHM = "AWS4-HMAC-SHA256"
 SKEW_S = 900
@@ -63,12 +63,12 @@ class Claim:
     is_presigned: bool
 
 
-def claim_of(head: Head, now_s: float) -> Claim | None:
+def parse_claim(head: Head, now_s: float) -> Claim | None:
     """Parse a request's signature, or return None if it has none.
 
     Raise SqsError if it is malformed or expired at `now_s`, in seconds since 1970.
     """
-    given = {name.decode(errors="replace"): value.decode(errors="replace") for name, value in pairs(head.query)}
+    given = {name.decode(errors="replace"): value.decode(errors="replace") for name, value in parse_form(head.query)}
     if authorization := head.header("authorization"):
         algorithm, _, rest = authorization.partition(" ")
         parts = dict(part.strip().partition("=")[::2] for part in rest.split(","))
@@ -77,25 +77,31 @@ def claim_of(head: Head, now_s: float) -> Claim | None:
     elif _IN_ADDRESS.decode() in given:
         parts = {name.removeprefix("X-Amz-"): value for name, value in given.items() if name.startswith("X-Amz-")}
         if not _SECONDS.fullmatch(seconds := parts.get("Expires", "")) or (valid_s := int(seconds)) > PRESIGNED_S_MAX:
-            raise _incomplete(f"X-Amz-Expires must be a number of seconds, at most {PRESIGNED_S_MAX}.")
+            raise _incomplete_signature_error(f"X-Amz-Expires must be a number of seconds, at most {PRESIGNED_S_MAX}.")
     else:
         return None
     credential = _CREDENTIAL.fullmatch(parts.get("Credential", ""))
     time, names, signature = (parts.get(name, "") for name in ("Date", "SignedHeaders", "Signature"))
     if parts.get("Algorithm") != ALGORITHM or credential is None or not _SIGNATURE.fullmatch(signature):
-        raise _incomplete(
+        raise _incomplete_signature_error(
             f"The request must be signed with {ALGORITHM}, and include Credential, SignedHeaders and Signature."
         )
     _check_time(time, valid_s, now_s)
     if credential[3] != time[:8] or credential[4] not in ("sqs", "sns"):
-        raise mismatch("The Credential must be scoped to the day of the request, and to the service sqs or sns.")
+        raise signature_mismatch_error(
+            "The Credential must be scoped to the day of the request, and to the service sqs or sns."
+        )
     if len(signed := set(names.split(";"))) <= names.count(";"):
-        raise _incomplete("SignedHeaders must not repeat a header.")  # otherwise a short request could be slow to check
+        raise _incomplete_signature_error(
+            "SignedHeaders must not repeat a header."
+        )  # otherwise a short request could be slow to check
     for name in ("host", "x-amz-target"):
         if (name == "host" or name in head.headers) and name not in signed:
-            raise _incomplete(f"The header {name} must be signed.")
+            raise _incomplete_signature_error(f"The header {name} must be signed.")
     if head.header("x-amz-content-sha256").startswith(("UNSIGNED", "STREAMING")):
-        raise _incomplete("The whole body must be signed. Unsigned and streaming payloads are not supported.")
+        raise _incomplete_signature_error(
+            "The whole body must be signed. Unsigned and streaming payloads are not supported."
+        )
     return Claim(credential[1], credential[2], time, names, signature, is_presigned=not authorization)
 
 
@@ -111,7 +117,7 @@ def _check_time(time: str, valid_s: int, now_s: float) -> None:
     with suppress(ValueError):
         signed_s = datetime.fromisoformat(time).timestamp() if _TIME.fullmatch(time) else None
     if signed_s is None:
-        raise _incomplete("A signed request must have an X-Amz-Date such as 20260131T235959Z.")
+        raise _incomplete_signature_error("A signed request must have an X-Amz-Date such as 20260131T235959Z.")
     if not signed_s - SKEW_S <= now_s <= signed_s + valid_s:
         now = f"{datetime.fromtimestamp(now_s, UTC):%Y%m%dT%H%M%SZ}"
         raise SqsError(
@@ -119,18 +125,18 @@ def _check_time(time: str, valid_s: int, now_s: float) -> None:
         )
 
 
-def _incomplete(problem: str) -> SqsError:
+def _incomplete_signature_error(problem: str) -> SqsError:
     return SqsError("IncompleteSignature", problem)
 
 
-def mismatch(problem: str) -> SqsError:
+def signature_mismatch_error(problem: str) -> SqsError:
     return SqsError("SignatureDoesNotMatch", problem, 403)
 
 
 def string_to_sign(head: Head, claim: Claim, body: bytes) -> bytes:
     parameters = sorted(
         (quote(name, safe=""), quote(value, safe=""))
-        for name, value in pairs(head.query)
+        for name, value in parse_form(head.query)
         if name != _IN_ADDRESS or not claim.is_presigned
     )
     canonical = (

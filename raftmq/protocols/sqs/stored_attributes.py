@@ -19,11 +19,11 @@ RATE_MAX = 500
 Count = Annotated[int, Field(ge=0, le=2**63)]
 
 
-class _Stored(BaseModel):
+class _StoredModel(BaseModel):
     model_config = ConfigDict(frozen=True, strict=True, defer_build=True)
 
 
-class Move(_Stored):
+class Move(_StoredModel):
     """A message move task, which moves this queue's messages to other queues."""
 
     id: str
@@ -46,7 +46,7 @@ class Move(_Stored):
     failure: str = ""
 
 
-class Label(_Stored):
+class Label(_StoredModel):
     """The SQS attributes, tags and move tasks of one queue."""
 
     is_own: bool = False
@@ -74,7 +74,7 @@ class Label(_Stored):
         return self.model_dump_json(exclude_defaults=True)
 
     @property
-    def running(self) -> Move | None:
+    def running_move(self) -> Move | None:
         return self.moves[0] if self.moves and self.moves[0].status == "RUNNING" else None
 
 

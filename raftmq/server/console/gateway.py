@@ -67,7 +67,7 @@ class Gateway:
         """Return the context for calling the broker's methods on behalf of `caller`, the sender of the HTTP request."""
         return ClientContext(self.calls(), self._observed.counts, request.remote or "", caller)
 
-    def checked(self, page: Respond) -> Respond:
+    def with_request_checks(self, page: Respond) -> Respond:
         """Wrap `page` to reject cross-site requests, and to return errors as JSON with code, reason, message and
         field."""
 
@@ -108,7 +108,7 @@ class Gateway:
                 memory.resize(memory.size + size)
 
             body = await read_body(request, BODY_BYTES_MAX, take)
-            message = await self._parsed(body, method.request())
+            message = await self._parse_body(body, method.request())
             response = await client.call(method, message, CALL_MS)
         # Programs get every field. The console polls often, and knows the default of a missing field.
         is_whole = request.headers.get("Prefer") != BRIEF
@@ -117,7 +117,7 @@ class Gateway:
         )
         return web.Response(text=text, content_type=JSON, headers=NO_STORE)
 
-    async def _parsed(self, body: bytes, message: Message) -> Message:
+    async def _parse_body(self, body: bytes, message: Message) -> Message:
         """Parse the JSON in `body` into the protobuf `message`. Raise InvalidArgument if it is invalid or has too many
         items.
         """

@@ -18,7 +18,7 @@ from raftmq.errors import InvalidArgument, RaftmqError, Unauthenticated
 from raftmq.server.console.accounts import Accounts
 from raftmq.server.console.gateway import CALL_MS, Gateway, error_response
 from raftmq.server.console.openid import ATTEMPT_LIFETIME_S, Attempt, Provider, parameters_of
-from raftmq.server.observe.authentication import accepts_passwords, by_connection, caller_of, session_cookie
+from raftmq.server.observe.authentication import accepts_passwords, caller_from_connection, caller_of, session_cookie
 from raftmq.server.observe.endpoints import NO_STORE
 from raftmq.server.observe.http import read_body
 from raftmq.server.observe.node_components import NodeParts
@@ -42,7 +42,7 @@ class Logins:
         }
         self._accounts = None if permissions is None else Accounts(permissions)
 
-    async def who(self, request: web.Request) -> web.Response:
+    async def describe_user(self, request: web.Request) -> web.Response:
         """Report the user that the browser is authenticated as, and whether it needs to log in.
 
         An invalid session cookie is deleted, because it would lock out a user who could log in or has a certificate.
@@ -52,7 +52,7 @@ class Logins:
             caller = await caller_of(request, self._observed)
             is_over = False
         except Unauthenticated:
-            caller = by_connection(request)
+            caller = caller_from_connection(request)
             is_over = True
         needs_login = self._observed.config.cluster.permissions is not None
         is_known = caller.kind is CallerKind.USER
@@ -95,7 +95,7 @@ class Logins:
             is_encrypted=accepts_passwords(request),
             lifetime_s=COOKIE_LIFETIME_S,
         )
-        return self._logged_in(request, signed_in)
+        return self._login_response(request, signed_in)
 
     async def start_openid(self, request: web.Request) -> web.Response:
         """Begin a login at a provider, and return the URL to which the page sends the browser."""
@@ -120,17 +120,17 @@ class Logins:
             attempt = Attempt.decode(request.cookies.get(cookie, ""))
         with self._auditing_failure(request, attempt.issuer):
             provider = self._provider(request, attempt)
-            identity = await provider.identity(attempt, query, authenticator.verify_id_token)
+            identity = await provider.complete_login(attempt, query, authenticator.verify_id_token)
             assert self._observed.node_core is not None, "the node is serving"
             await self._observed.node_core.controller.ensure_secret(CALL_MS)  # there is none before the first user
             caller = identity.caller
             signed_in = authenticator.sign_in_by_openid(caller, attempt.issuer, provider.client.session_ms // 1000)
         if (audit := self._audit_log()) is not None:
             resources = [f"issuer {attempt.issuer}", *sorted(f"group {group.name}" for group in caller.groups)]
-            audit.changed(AuditEvent(caller, LOGIN, resources, "OK", request.remote or "", identity.warning))
+            audit.log_change(AuditEvent(caller, LOGIN, resources, "OK", request.remote or "", identity.warning))
         # The session keeps only the groups that have roles, so this response is the page's only source for the others.
         details = {"groups": identity.group_names, "warning": identity.warning, "account": self._account(caller)}
-        response = self._logged_in(request, signed_in, page=attempt.page, **details)
+        response = self._login_response(request, signed_in, page=attempt.page, **details)
         _forget(response, cookie, request)
         return response
 
@@ -145,7 +145,7 @@ class Logins:
             yield
         except RaftmqError as error:
             if audit is not None:
-                audit.token_rejected(error, request.remote or "", issuer)
+                audit.log_rejected_token(error, request.remote or "", issuer)
             raise
 
     def _provider(self, request: web.Request, attempt: Attempt) -> Provider:
@@ -163,7 +163,7 @@ class Logins:
             )
         return provider
 
-    def _logged_in(self, request: web.Request, signed_in: SignedIn, **fields: object) -> web.Response:
+    def _login_response(self, request: web.Request, signed_in: SignedIn, **fields: object) -> web.Response:
         response = web.json_response({"user": signed_in.caller.name, **fields}, headers=NO_STORE)
         remaining_s = self._gateway.calls().authenticator.remaining_ms(signed_in) // 1000
         _remember(response, self._cookie(request), signed_in.token, remaining_s, request)
@@ -176,7 +176,7 @@ class Logins:
         token = request.cookies.get(name, "")
         response = web.json_response({}, headers=NO_STORE)
         try:
-            caller = Caller.user(calls.authenticator.session(token).name)
+            caller = Caller.user(calls.authenticator.verify_session(token).name)
             await self._gateway.client(request, caller).call(
                 rpc_methods.LOGOUT, access_pb2.LogoutRequest(token=token), CALL_MS
             )

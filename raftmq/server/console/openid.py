@@ -154,7 +154,7 @@ class Provider:
         }
         return str((await self._discover()).authorization_endpoint.update_query(parameters))
 
-    async def identity(self, attempt: Attempt, query: str, verify: VerifyIdToken) -> Identity:
+    async def complete_login(self, attempt: Attempt, query: str, verify: VerifyIdToken) -> Identity:
         """Complete a login with the `query` of the provider's redirect.
 
         Raises Unauthenticated if the redirect belongs to another login, or if the provider does not vouch for a user.
@@ -181,10 +181,10 @@ class Provider:
         if endpoint is None:
             return claims
         if not isinstance(access_token, str) or not _ACCESS_TOKEN.fullmatch(access_token):
-            raise self._unavailable("it has sent no access token for its UserInfo endpoint")
+            raise self._unavailable_error("it has sent no access token for its UserInfo endpoint")
         status, user_info = await self._request("GET", endpoint, headers={"Authorization": f"Bearer {access_token}"})
         if status != HTTPStatus.OK or not user_info:
-            raise self._unavailable(f"its UserInfo endpoint answers with status {status} and no claims in JSON")
+            raise self._unavailable_error(f"its UserInfo endpoint answers with status {status} and no claims in JSON")
         return with_user_info(claims, user_info)
 
     async def _exchange_code(self, attempt: Attempt, query: str) -> tuple[str, object]:
@@ -215,7 +215,7 @@ class Provider:
             raise self._rejection(answer)
         token = answer.get("id_token")
         if status != HTTPStatus.OK or not isinstance(token, str) or not token.isascii():
-            raise self._unavailable(f"it answers with status {status} and no ID token")
+            raise self._unavailable_error(f"it answers with status {status} and no ID token")
         return token, answer.get("access_token")
 
     async def _client_secret(self) -> str:
@@ -223,7 +223,7 @@ class Provider:
         try:
             return "" if path is None else (await asyncio.to_thread(read_secret_file, path)).strip()
         except OSError as error:
-            raise self._unavailable("this node cannot read its 'client_secret_file'", error) from None
+            raise self._unavailable_error("this node cannot read its 'client_secret_file'", error) from None
 
     async def _discover(self) -> _Discovery:
         """Return the provider's metadata. It is not kept for long, so that users learn here of a provider's outage."""
@@ -233,9 +233,11 @@ class Provider:
             "GET", f"{self.issuer.removesuffix('/')}/.well-known/openid-configuration"
         )
         if status != HTTPStatus.OK:
-            raise self._unavailable(f"it answers the request for its metadata with status {status}")
+            raise self._unavailable_error(f"it answers the request for its metadata with status {status}")
         if (named := document.get("issuer")) != self.issuer:
-            raise self._unavailable(f"it calls itself {str(named)[:REASON_CHARACTERS_MAX]!r}, not {self.issuer!r}")
+            raise self._unavailable_error(
+                f"it calls itself {str(named)[:REASON_CHARACTERS_MAX]!r}, not {self.issuer!r}"
+            )
         methods = document.get("token_endpoint_auth_methods_supported")
         self._discovery = _Discovery(
             self._endpoint(document, "authorization_endpoint"),
@@ -253,7 +255,7 @@ class Provider:
         except (KeyError, TypeError, ValueError):
             url = URL()
         if url.scheme != "https" or not url.host or url.user or url.password:
-            raise self._unavailable(f"its '{name}' is not an https address")
+            raise self._unavailable_error(f"its '{name}' is not an https address")
         return url
 
     async def _request(self, method: str, url: str | URL, **options: Any) -> tuple[int, dict[str, Any]]:
@@ -261,7 +263,7 @@ class Provider:
         body = bytearray()
         timeout = aiohttp.ClientTimeout(FETCH_TIMEOUT_S)
         try:
-            with self._limited():
+            with self._limit_concurrent_logins():
                 self._trust = self._trust or await asyncio.to_thread(ssl.create_default_context)
                 async with (
                     aiohttp.ClientSession(headers=REQUEST_HEADERS, timeout=timeout, trust_env=True) as session,
@@ -270,9 +272,9 @@ class Provider:
                     async for chunk in response.content.iter_any():
                         body += chunk
                         if len(body) > RESPONSE_BYTES_MAX:
-                            raise self._unavailable(f"its response has more than {RESPONSE_BYTES_MAX} bytes")
+                            raise self._unavailable_error(f"its response has more than {RESPONSE_BYTES_MAX} bytes")
         except (aiohttp.ClientError, OSError, ValueError) as error:
-            raise self._unavailable("this node cannot reach it", error) from None
+            raise self._unavailable_error("this node cannot reach it", error) from None
         try:
             document = json.loads(body)
         except (ValueError, RecursionError):
@@ -280,7 +282,7 @@ class Provider:
         return response.status, document if isinstance(document, dict) else {}
 
     @contextmanager
-    def _limited(self) -> Iterator[None]:
+    def _limit_concurrent_logins(self) -> Iterator[None]:
         if self._waiting >= LOGINS_MAX:
             raise Overloaded(f"too many logins are waiting for {self.name}: try again in a moment")
         self._waiting += 1
@@ -293,7 +295,7 @@ class Provider:
         reason = ": ".join(str(answer[key]) for key in ("error", "error_description") if key in answer)
         return Unauthenticated(f"{self.name} has refused the login: {reason[:REASON_CHARACTERS_MAX] or 'no code'}")
 
-    def _unavailable(self, reason: str, cause: Exception | None = None) -> Unavailable:
+    def _unavailable_error(self, reason: str, cause: Exception | None = None) -> Unavailable:
         """Log a failure and return its error. Only the log has the `cause`, which may name internal hosts and files."""
         self._discovery = None
         detail = "" if cause is None else str(cause) or type(cause).__name__

@@ -35,9 +35,11 @@ class Console:
     def add_routes(self, routes: web.UrlDispatcher) -> None:
         routes.add_get("/", self._page)
         routes.add_get("/static/{name:.+}", self._file)
-        checked = self._gateway.checked
-        routes.add_get("/api/session", checked(self._logins.who))
-        routes.add_post("/api/session", checked(self._logins.who))  # POST, so that browsers send the page's origin
+        checked = self._gateway.with_request_checks
+        routes.add_get("/api/session", checked(self._logins.describe_user))
+        routes.add_post(
+            "/api/session", checked(self._logins.describe_user)
+        )  # POST, so that browsers send the page's origin
         routes.add_post("/api/login", checked(self._logins.login))
         routes.add_post("/api/openid/start", checked(self._logins.start_openid))
         routes.add_post("/api/openid/finish", checked(self._logins.finish_openid))

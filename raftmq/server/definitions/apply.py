@@ -149,4 +149,4 @@ async def _inventory(call: Call, resources: Sequence[Resource]) -> Inventory:
 
 
 def _settings(schema: Schema[Any], message: Any) -> dict[str, Value]:
-    return {setting.name: setting.default for setting in schema} | schema.given(message, strict=False)
+    return {setting.name: setting.default for setting in schema} | schema.explicit_values(message, strict=False)

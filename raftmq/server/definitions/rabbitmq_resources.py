@@ -16,7 +16,7 @@ from raftmq.common.auth.scram import Verifier
 from raftmq.common.virtual_hosts import VirtualHost, local_name
 from raftmq.config.default_paths import ConfigError
 from raftmq.core.metadata.cross_protocol_queues import AMQP
-from raftmq.core.metadata.policies import PolicySet, compiled, validated
+from raftmq.core.metadata.policies import PolicySet, compile_pattern, validate_policy
 from raftmq.core.metadata.policy_definitions import QUORUM, STORAGE_KEYS, decode
 from raftmq.errors import InvalidArgument
 from raftmq.node.broker.exchanges import wire_binding
@@ -30,8 +30,8 @@ from raftmq.server.definitions.resource_loader import (
     Resource,
     acl_identities,
     binding_identity,
+    constant_request,
     exchange_settings,
-    fixed,
     load_resources,
     policy_settings,
     vhost_resources,
@@ -54,7 +54,7 @@ def load_any_format(file: Path, administrators: Collection[str], on_skipped: Cal
     if not isinstance(document, dict) or not any(isinstance(document.get(key), list) for key in keys):
         return load_resources(file)
     try:
-        definitions = export_schema.validated(document)
+        definitions = export_schema.validate_definitions(document)
         vhosts = {name: VirtualHost(name) for name in definitions.vhost_names or ["/"]}
         plans = plans_of(definitions, vhosts)
         access = access_plan_of(definitions, vhosts, all_users=True)
@@ -77,18 +77,27 @@ def _topology(plan: Plan) -> Iterator[Resource]:
     yield from vhost_resources(vhost, plan.default_queue_type)
     for policy in plan.policies:
         try:
-            request = admin_pb2.SetPolicyRequest(policy=admin_pb2.Policy(**asdict(validated(policy))), only_new=True)
+            request = admin_pb2.SetPolicyRequest(
+                policy=admin_pb2.Policy(**asdict(validate_policy(policy))), only_new=True
+            )
         except InvalidArgument as error:
             raise ValueError(f"policy {policy.name}: {error}") from None
         identity = ("policy", vhost, policy.name, policy.is_operator)
         settings = policy_settings(request.policy)
         conflict = partial(_policy_conflict, plan, policy)
         yield Resource(
-            f"policy {policy.name} in {vhost}", identity, rpc_methods.SET_POLICY, fixed(request), settings, conflict
+            f"policy {policy.name} in {vhost}",
+            identity,
+            rpc_methods.SET_POLICY,
+            constant_request(request),
+            settings,
+            conflict,
         )
     plan.leave_policies_to_cluster()
     for key, queue in plan.queues.items():
-        create = partial(queue_creation, key, EffectiveDeclaration.of(queue.declared, queue.governed.arguments))
+        create = partial(
+            queue_creation, key, EffectiveDeclaration.from_declaration(queue.declared, queue.governed.arguments)
+        )
         yield Resource(
             f"queue {key}", ("topic", key), rpc_methods.CREATE_TOPIC, create, {"amqp_settings": queue.declared.label}
         )
@@ -98,11 +107,16 @@ def _topology(plan: Plan) -> Iterator[Resource]:
             name=key, kind=kind, alternate_exchange=exchange.alternate, label=exchange.declared.label, brief=True
         )
         settings = exchange_settings(kind, exchange.alternate)
-        yield Resource(f"exchange {key}", ("exchange", key), rpc_methods.DECLARE_EXCHANGE, fixed(declaration), settings)
+        yield Resource(
+            f"exchange {key}", ("exchange", key), rpc_methods.DECLARE_EXCHANGE, constant_request(declaration), settings
+        )
     for (source, binding), bound in plan.bindings.items():
         bind = exchanges_pb2.BindRequest(exchange=source, binding=wire_binding(binding), brief=True)
         yield Resource(
-            f"binding {bound} in {vhost}", binding_identity(source, bind.binding), rpc_methods.BIND, fixed(bind)
+            f"binding {bound} in {vhost}",
+            binding_identity(source, bind.binding),
+            rpc_methods.BIND,
+            constant_request(bind),
         )
 
 
@@ -111,7 +125,7 @@ def _policy_conflict(plan: Plan, policy: PolicySet, existing: Collection[Identit
     if STORAGE_KEYS.issuperset(decode(policy.definition)):
         return ""
     for topic in (str(identity[1]) for identity in existing if identity[0] == "group" and identity[2] != AMQP):
-        if plan.vhost.contains(topic) and compiled(policy.pattern).search(local_name(topic)):
+        if plan.vhost.contains(topic) and compile_pattern(policy.pattern).search(local_name(topic)):
             applied = plan.policy_of(local_name(topic), QUORUM)
             if applied is not None and policy.name == (applied.operator_name if policy.is_operator else applied.name):
                 return (
@@ -150,7 +164,11 @@ def _access(plan: AccessPlan) -> Iterator[Resource]:
         if rules:
             request = rules_pb2.AddRulesRequest(rules=map(rule_to_proto, rules))
             yield Resource(
-                f"ACLs for {name}", ("acls", *planned), rpc_methods.ADD_RULES, fixed(request), conflict=conflict
+                f"ACLs for {name}",
+                ("acls", *planned),
+                rpc_methods.ADD_RULES,
+                constant_request(request),
+                conflict=conflict,
             )
 
 

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from raftmq.common import rpc_methods
-from raftmq.common.auth.acl_rules import Rule, names, rule_from_proto, rule_to_proto
+from raftmq.common.auth.acl_rules import Rule, operation_names, rule_from_proto, rule_to_proto
 from raftmq.common.auth.scram import make_verifiers
 from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.rpc import AnyMethod
@@ -80,32 +80,32 @@ def load_resources(file: Path) -> list[Resource]:
         add(f"vhosts.{name}", vhost_resources(name, vhost.default_queue_type))
     queue_type = definitions.vhosts.get("/", VhostDefinition()).default_queue_type
     for name, user in definitions.users.items():
-        add(f"users.{name}", _user(name, user))
+        add(f"users.{name}", _user_resources(name, user))
     for position, acl in enumerate(definitions.acls):
-        add(f"acls[{position}]", _acl(acl))
-    for name in _in_order({name: [exchange.alternate] for name, exchange in exchanges.items()}, file):
-        add(f"exchanges.{name}", _exchange(name, exchanges[name]))
+        add(f"acls[{position}]", _acl_resources(acl))
+    for name in _sort_by_dependencies({name: [exchange.alternate] for name, exchange in exchanges.items()}, file):
+        add(f"exchanges.{name}", _exchange_resources(name, exchanges[name]))
     for name, queue in definitions.queues.items():
         add(f"queues.{name}", _queue(name, queue, queue_type, is_topic=own_name(name) in topics))
     holds_dead_letters = {target for targets in dead_letter_topics.values() for target in targets}
-    for name in _in_order(dead_letter_topics, file):
-        add(f"topics.{name}", _topic(name, topics[name], holds_dead_letters=name in holds_dead_letters))
+    for name in _sort_by_dependencies(dead_letter_topics, file):
+        add(f"topics.{name}", _topic_resources(name, topics[name], holds_dead_letters=name in holds_dead_letters))
     for name, exchange in exchanges.items():
         for position, binding in enumerate(exchange.bindings):
-            add(f"exchanges.{name}.bindings[{position}]", _binding(name, binding))
+            add(f"exchanges.{name}.bindings[{position}]", _binding_resources(name, binding))
     if problems:
         raise ConfigError(str(file), problems)
     return resources
 
 
-def fixed(request: object) -> Callable[[int], Any]:
+def constant_request(request: object) -> Callable[[int], Any]:
     """Return a function that takes the cluster version and always returns `request`, for a resource whose creation does
     not depend on that version.
     """
     return lambda _cluster_version: request
 
 
-def _in_order(dependencies: Mapping[str, list[str]], file: Path) -> list[str]:
+def _sort_by_dependencies(dependencies: Mapping[str, list[str]], file: Path) -> list[str]:
     """Sort resource keys topologically, so that each resource comes after the resources that it refers to."""
     try:
         return [name for name in TopologicalSorter(dependencies).static_order() if name in dependencies]
@@ -119,18 +119,20 @@ def vhost_resources(name: str, default_queue_type: str) -> Iterator[Resource]:
     """Yield a virtual host and its default queue type. The type "classic" needs no setting."""
     if name != "/":
         creation = admin_pb2.CreateVirtualHostRequest(name=name)
-        yield Resource(f"virtual host {name}", ("vhost", name), rpc_methods.CREATE_VIRTUAL_HOST, fixed(creation))
+        yield Resource(
+            f"virtual host {name}", ("vhost", name), rpc_methods.CREATE_VIRTUAL_HOST, constant_request(creation)
+        )
     if default_queue_type == QUORUM:
         yield Resource(
             f"default queue type of virtual host {name}",
             ("default queue type", name),
             rpc_methods.ALTER_VIRTUAL_HOST,
-            fixed(admin_pb2.AlterVirtualHostRequest(name=name, default_queue_type=default_queue_type)),
+            constant_request(admin_pb2.AlterVirtualHostRequest(name=name, default_queue_type=default_queue_type)),
             {"default_queue_type": default_queue_type},
         )
 
 
-def _user(name: str, user: UserDefinition) -> Iterator[Resource]:
+def _user_resources(name: str, user: UserDefinition) -> Iterator[Resource]:
     users.check_name(name, "name")
     yield Resource(f"user {name}", ("user", name), rpc_methods.SET_USER, partial(_user_request, name, user.password()))
 
@@ -148,21 +150,23 @@ def acl_identities(rule: Rule) -> Iterator[Identity]:
     Operations are compared one by one, because several rules for the same name add up.
     """
     for effect, operations in (("allow", rule.allow), ("deny", rule.deny)):
-        yield from (("acl", rule.key, effect, operation) for operation in names(operations))
+        yield from (("acl", rule.key, effect, operation) for operation in operation_names(operations))
 
 
-def _acl(acl: AclDefinition) -> Iterator[Resource]:
+def _acl_resources(acl: AclDefinition) -> Iterator[Resource]:
     for rule in acl.rules():
         message = rule_to_proto(rule)
         rule_from_proto(message, "acl")  # This validates the names.
         effects = [
-            f"{word} {','.join(names(bits))}" for word, bits in (("allow", rule.allow), ("deny", rule.deny)) if bits
+            f"{word} {','.join(operation_names(bits))}"
+            for word, bits in (("allow", rule.allow), ("deny", rule.deny))
+            if bits
         ]
         yield Resource(
             f"ACL for {rule.user} on {rule.resource.name.lower()} {rule.name} ({'; '.join(effects)})",
             ("acls", *acl_identities(rule)),
             rpc_methods.ADD_RULES,
-            fixed(rules_pb2.AddRulesRequest(rules=[message])),
+            constant_request(rules_pb2.AddRulesRequest(rules=[message])),
         )
 
 
@@ -175,12 +179,14 @@ def exchange_settings(kind: exchanges_pb2.ExchangeKind.ValueType, alternate: str
     return {"type": name.removeprefix("EXCHANGE_KIND_").lower(), "alternate": alternate}
 
 
-def _exchange(name: str, exchange: ExchangeDefinition) -> Iterator[Resource]:
+def _exchange_resources(name: str, exchange: ExchangeDefinition) -> Iterator[Resource]:
     check_name(key := own_name(name), "name", "an exchange")
     kind = exchanges_pb2.ExchangeKind.Value(f"EXCHANGE_KIND_{exchange.type.upper()}")
     request = exchanges_pb2.DeclareExchangeRequest(name=key, kind=kind, alternate_exchange=own_name(exchange.alternate))
     settings = exchange_settings(request.kind, request.alternate_exchange)
-    yield Resource(f"exchange {name}", ("exchange", key), rpc_methods.DECLARE_EXCHANGE, fixed(request), settings)
+    yield Resource(
+        f"exchange {name}", ("exchange", key), rpc_methods.DECLARE_EXCHANGE, constant_request(request), settings
+    )
 
 
 def binding_identity(exchange: str, binding: exchanges_pb2.Binding) -> Identity:
@@ -189,7 +195,7 @@ def binding_identity(exchange: str, binding: exchanges_pb2.Binding) -> Identity:
     return "binding", exchange, binding.topic, binding.exchange, binding.routing_key, is_any, binding.label, *headers
 
 
-def _binding(source: str, binding: BindingDefinition) -> Iterator[Resource]:
+def _binding_resources(source: str, binding: BindingDefinition) -> Iterator[Resource]:
     request = exchanges_pb2.BindRequest(exchange=own_name(source), brief=True)
     message = request.binding
     if binding.exchange:
@@ -201,7 +207,7 @@ def _binding(source: str, binding: BindingDefinition) -> Iterator[Resource]:
     for name, value in binding.headers.items():
         message.headers.add(name=name, value=value.encode())
     title = f"binding {source} -> {binding.topic or binding.queue or binding.exchange} {binding.routing_key}".rstrip()
-    yield Resource(title, binding_identity(request.exchange, message), rpc_methods.BIND, fixed(request))
+    yield Resource(title, binding_identity(request.exchange, message), rpc_methods.BIND, constant_request(request))
 
 
 def _queue(name: str, queue: QueueDefinition, default_type: str, *, is_topic: bool) -> Iterator[Resource]:
@@ -209,7 +215,7 @@ def _queue(name: str, queue: QueueDefinition, default_type: str, *, is_topic: bo
     if is_topic:
         raise ValueError("a topic in this file has the same name, and queues share a namespace with topics")
     check_name(key := own_name(name))
-    declared = declarations.declared_queue(name, True, False, False, dict(queue.arguments))
+    declared = declarations.parse_queue_declaration(name, True, False, False, dict(queue.arguments))
     declared = declarations.with_default_type(declared, default_type)
     settings = {"amqp_settings": declared.label}
     yield Resource(
@@ -217,7 +223,7 @@ def _queue(name: str, queue: QueueDefinition, default_type: str, *, is_topic: bo
     )
 
 
-def _topic(name: str, topic: TopicDefinition, *, holds_dead_letters: bool) -> Iterator[Resource]:
+def _topic_resources(name: str, topic: TopicDefinition, *, holds_dead_letters: bool) -> Iterator[Resource]:
     """Yield the resources that create a topic and its work queues (queue groups). A new topic is created together with
     them, so that they miss no record.
     """
@@ -227,7 +233,7 @@ def _topic(name: str, topic: TopicDefinition, *, holds_dead_letters: bool) -> It
     TOPIC_SETTINGS.write({"retention_ms": 0} | topic.settings if holds_dead_letters else topic.settings, request)
     stated = {key: value for key, value in topic.settings.items() if value or not TOPIC_SETTINGS[key].zero_is_default}
     stated |= {key: count for key, count in (("partitions", topic.partitions), ("replicas", topic.replicas)) if count}
-    yield Resource(f"topic {name}", ("topic", name), rpc_methods.CREATE_TOPIC, fixed(request), stated)
+    yield Resource(f"topic {name}", ("topic", name), rpc_methods.CREATE_TOPIC, constant_request(request), stated)
     for group, settings in topic.queue_groups.items():
         check_name(group, "group", "a group")
         message = request.queue_groups.add(name=group).settings
@@ -236,6 +242,6 @@ def _topic(name: str, topic: TopicDefinition, *, holds_dead_letters: bool) -> It
             f"queue group {group} of topic {name}",
             ("group", name, group),
             rpc_methods.SET_GROUP,
-            fixed(queue_pb2.SetGroupRequest(topic=name, group=group, settings=message)),
+            constant_request(queue_pb2.SetGroupRequest(topic=name, group=group, settings=message)),
             {key: value for key, value in settings.items() if value or not QUEUE_GROUP_SETTINGS[key].zero_is_default},
         )

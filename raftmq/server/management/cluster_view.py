@@ -32,7 +32,7 @@ class ApiError(Exception):
 @frozen
 class ClusterView:
     """The caller, query and cluster metadata of one management API request. The metadata image (`image`) is unfiltered,
-    so code that reads it must check the caller's permissions with ``client.sees``.
+    so code that reads it must check the caller's permissions with ``client.may_see``.
     """
 
     parts: NodeParts
@@ -54,13 +54,13 @@ class ClusterView:
         return prefix_of(key) in self.vhosts and local_name(key) != DELAYED_MESSAGES
 
     def has_disk_alarm(self, node: NodeId) -> bool:
-        return not self.image.nodes[node].fenced and self.core.replicas.disk_of(node) is not DiskLevel.AMPLE
+        return not self.image.nodes[node].fenced and self.core.replicas.disk_level_of(node) is not DiskLevel.AMPLE
 
     def node_name(self, node: int) -> str:
         return f"{self.parts.config.cluster.cluster}@node-{node}"
 
 
-def only(rows: list[Row], kind: str) -> Row:
+def require_one(rows: list[Row], kind: str) -> Row:
     """Return the one object that a request names. Raises NotFound, also if the caller may not see it."""
     if not rows:
         raise NotFound(f"there is no such {kind}")

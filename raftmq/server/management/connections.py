@@ -7,8 +7,8 @@ import time
 from raftmq.common import rpc_methods
 from raftmq.common.virtual_hosts import VirtualHost
 from raftmq.node.monitoring.paging import ROWS_MAX
-from raftmq.node.scheduling.scheduler import paced
-from raftmq.server.management.cluster_view import ClusterView, Row, only
+from raftmq.node.scheduling.scheduler import iterate_with_pauses
+from raftmq.server.management.cluster_view import ClusterView, Row, require_one
 from raftmq.v1.connections_pb2 import Channel, Connection, Consumer, ListConnectionsRequest
 
 
@@ -28,13 +28,14 @@ async def _connections(view: ClusterView) -> list[Connection]:
 async def _channels(view: ClusterView) -> list[tuple[Row, Channel]]:
     """Return each channel together with the row of its connection."""
     rows = [
-        (_connection_row(view, connection), connection.channels) async for connection in paced(await _connections(view))
+        (_connection_row(view, connection), connection.channels)
+        async for connection in iterate_with_pauses(await _connections(view))
     ]
     return [(row, channel) for row, channels in rows for channel in channels]
 
 
 async def connection_rows(view: ClusterView) -> list[Row]:
-    return [_connection_row(view, connection) async for connection in paced(await _connections(view))]
+    return [_connection_row(view, connection) async for connection in iterate_with_pauses(await _connections(view))]
 
 
 def _connection_row(view: ClusterView, connection: Connection) -> Row:
@@ -59,7 +60,7 @@ def _connection_row(view: ClusterView, connection: Connection) -> Row:
 
 async def channel_rows(view: ClusterView, connection_name: str = "") -> list[Row]:
     """Return all channels, or those of one connection."""
-    channels = paced(await _channels(view))
+    channels = iterate_with_pauses(await _channels(view))
     return [_channel_row(row, channel) async for row, channel in channels if connection_name in ("", row["name"])]
 
 
@@ -70,7 +71,7 @@ async def get_channel(view: ClusterView, name: str) -> Row:
         for row, channel in await _channels(view)
         if _channel_name(row, channel) == name
     ]
-    return only(rows, "channel")
+    return require_one(rows, "channel")
 
 
 def _channel_name(connection: Row, channel: Channel) -> str:
@@ -94,7 +95,7 @@ def _channel_row(connection: Row, channel: Channel) -> Row:
 
 
 async def consumer_rows(view: ClusterView) -> list[Row]:
-    channels = paced(await _channels(view))
+    channels = iterate_with_pauses(await _channels(view))
     return [_consumer_row(row, channel, consumer) async for row, channel in channels for consumer in channel.consumers]
 
 

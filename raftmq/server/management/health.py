@@ -34,7 +34,7 @@ def _check(is_well: bool, reason: str, **details: object) -> Row:
 
 async def readiness(view: ClusterView) -> Row:
     """Check that this node is ready to serve clients, as /readyz does."""
-    return _check(not view.parts.unready(), "this node is not ready: /readyz has the details")
+    return _check(not view.parts.unready_reasons(), "this node is not ready: /readyz has the details")
 
 
 async def aliveness(view: ClusterView) -> Row:

@@ -11,7 +11,7 @@ from typing import Any
 
 from raftmq.common.search_patterns import SearchPattern
 from raftmq.errors import InvalidArgument
-from raftmq.node.scheduling.scheduler import paced
+from raftmq.node.scheduling.scheduler import iterate_with_pauses
 from raftmq.server.management.cluster_view import ApiError, Row
 
 PAGE_SIZE = 100
@@ -22,7 +22,7 @@ _MISSING: Any = object()
 _dumps = partial(json.dumps, separators=(",", ":"), default=str)
 
 
-async def listed(rows: list[Row], query: Mapping[str, str]) -> list[Row] | Row:
+async def sort_and_paginate(rows: list[Row], query: Mapping[str, str]) -> list[Row] | Row:
     """Sort the objects of a list endpoint as the query asks, and return all of them or, if it has a ``page`` parameter,
     that page of results with its counts.
 
@@ -33,10 +33,10 @@ async def listed(rows: list[Row], query: Mapping[str, str]) -> list[Row] | Row:
     if query.get("sort_reverse") == "true":
         rows = rows[::-1]
     if "page" not in query:
-        return [with_columns(row, query) async for row in paced(rows)]
+        return [with_columns(row, query) async for row in iterate_with_pauses(rows)]
     page = _number(query, "page", 1, 2**31)
     size = _number(query, "page_size", PAGE_SIZE, PAGE_SIZE_MAX)
-    matches = await _filtered(rows, query.get("name", ""), is_regex=query.get("use_regex") == "true")
+    matches = await _filter_by_name(rows, query.get("name", ""), is_regex=query.get("use_regex") == "true")
     page_count = -(-len(matches) // size)
     if page > max(1, page_count):
         raise ApiError(400, error="page_out_of_range", reason=f"page must be at most {max(1, page_count)}")
@@ -59,7 +59,7 @@ def _number(query: Mapping[str, str], name: str, default: int, most: int) -> int
     raise InvalidArgument(f"must be an integer between 1 and {most}", field=name)
 
 
-async def _filtered(rows: list[Row], text: str, *, is_regex: bool) -> list[Row]:
+async def _filter_by_name(rows: list[Row], text: str, *, is_regex: bool) -> list[Row]:
     """Return the listed objects whose name contains `text`, or matches it as a regular expression. Case is ignored."""
     if not is_regex:
         return [row for row in rows if text.lower() in row.get("name", "").lower()]
@@ -67,7 +67,7 @@ async def _filtered(rows: list[Row], text: str, *, is_regex: bool) -> list[Row]:
         pattern = await asyncio.to_thread(SearchPattern, text, ignore_case=True)
     except ValueError as error:
         raise InvalidArgument(str(error), field="name") from None
-    return [row async for row in paced(rows) if pattern.search(row.get("name", ""))]
+    return [row async for row in iterate_with_pauses(rows) if pattern.search(row.get("name", ""))]
 
 
 def _value(row: Any, path: list[str]) -> Any:
@@ -101,11 +101,11 @@ def with_columns(row: Row, query: Mapping[str, str]) -> Row:
     return chosen
 
 
-async def encoded(value: object) -> str:
+async def encode_json(value: object) -> str:
     """Encode a response as JSON. Long lists are encoded in parts, so that they do not block the event loop."""
     if isinstance(value, dict):
-        return "{" + ",".join([f"{_dumps(key)}:{await encoded(item)}" for key, item in value.items()]) + "}"
+        return "{" + ",".join([f"{_dumps(key)}:{await encode_json(item)}" for key, item in value.items()]) + "}"
     if not isinstance(value, list):
         return _dumps(value)
-    starts = paced(range(0, len(value), _ROWS_AT_ONCE))
+    starts = iterate_with_pauses(range(0, len(value), _ROWS_AT_ONCE))
     return "[" + ",".join([_dumps(value[start : start + _ROWS_AT_ONCE])[1:-1] async for start in starts]) + "]"

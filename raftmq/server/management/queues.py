@@ -18,11 +18,11 @@ from raftmq.core.metadata.policy_definitions import CLASSIC, QUORUM, decode, que
 from raftmq.core.metadata.streams import is_stream
 from raftmq.errors import Unavailable
 from raftmq.node.monitoring.paging import ROWS_MAX
-from raftmq.node.scheduling.scheduler import paced
+from raftmq.node.scheduling.scheduler import iterate_with_pauses
 from raftmq.protocols.amqp.declarations import from_label
-from raftmq.protocols.amqp.durable.durable_queues import declared_of
-from raftmq.server.management.cluster_view import ClusterView, Row, only
-from raftmq.server.management.pagination import listed
+from raftmq.protocols.amqp.durable.durable_queues import effective_declaration
+from raftmq.server.management.cluster_view import ClusterView, Row, require_one
+from raftmq.server.management.pagination import sort_and_paginate
 from raftmq.v1 import monitoring_pb2, queue_pb2
 
 COUNTS = ("messages", "messages_ready", "messages_unacknowledged")
@@ -33,14 +33,14 @@ async def list_queues(view: ClusterView) -> list[Row] | Row:
     """List the queues. A paginated request with a name filter fails if a queue's message counts are unavailable,
     because an autoscaler would otherwise compute too low a total.
     """
-    listing = await listed(await queue_rows(view), view.query)
+    listing = await sort_and_paginate(await queue_rows(view), view.query)
     if isinstance(listing, dict) and view.query.get("name"):
         _require_counts(listing["items"])
     return listing
 
 
 async def get_queue(view: ClusterView, name: str) -> Row:
-    row = only(await queue_rows(view, name), "queue")
+    row = require_one(await queue_rows(view, name), "queue")
     _require_counts([row])
     return row
 
@@ -78,7 +78,7 @@ async def _durable(view: ClusterView, topic: str) -> list[Row]:
     chosen = {group.topic: group for group in groups if view.covers_queue(group.topic)}
     return [
         _durable_row(view, record, group, silent)
-        async for group in paced(chosen.values())
+        async for group in iterate_with_pauses(chosen.values())
         if (record := view.image.topics.get(group.topic)) is not None and not is_stream(record.settings)
     ]
 
@@ -87,14 +87,14 @@ async def _streams(view: ClusterView, topic: str) -> list[Row]:
     records = view.image.topics
     keys = [
         key
-        async for key in paced([topic] if topic else records)
+        async for key in iterate_with_pauses([topic] if topic else records)
         if key in records and is_stream(records[key].settings) and view.covers_queue(key)
     ]
     rows = []
     for start in range(0, len(keys), ROWS_MAX):
         request = monitoring_pb2.ListTopicActivityRequest(topics=keys[start : start + ROWS_MAX], limit=ROWS_MAX)
         response = await view.client.call(rpc_methods.LIST_TOPIC_ACTIVITY, request)
-        async for stream in paced(response.topics):
+        async for stream in iterate_with_pauses(response.topics):
             consumers = 0 if view.parts.amqp is None else view.parts.amqp.node.queues.consumers(stream.topic)
             counts = _counts(stream.records, 0, consumers) if stream.counted_partitions else {"state": DOWN}
             rates = {"publish_details": stream.records_in_per_s, "deliver_get_details": stream.records_out_per_s}
@@ -113,7 +113,7 @@ def _counts(ready: int, unacknowledged: int, consumers: int) -> Row:
 
 
 def _declared_row(view: ClusterView, topic: TopicRecord) -> Row:
-    declared = declared_of(topic).original
+    declared = effective_declaration(topic).original
     policy = topic.policy
     leader = view.core.replicas.leader_of(topic.partitions[0].group)
     return {

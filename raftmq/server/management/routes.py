@@ -24,8 +24,8 @@ from raftmq.node.scheduling.scheduler import Flow
 from raftmq.protocols.client_context import ClientContext
 from raftmq.server.console.gateway import JSON, STATUS
 from raftmq.server.management import connections, health, queues, status, topology, users
-from raftmq.server.management.cluster_view import ApiError, ClusterView, Row, only
-from raftmq.server.management.pagination import encoded, listed, with_columns
+from raftmq.server.management.cluster_view import ApiError, ClusterView, Row, require_one
+from raftmq.server.management.pagination import encode_json, sort_and_paginate, with_columns
 from raftmq.server.observe.authentication import caller_of
 from raftmq.server.observe.endpoints import ASK_TO_SIGN_IN, NO_STORE
 from raftmq.server.observe.host_names import HostNames, is_private
@@ -39,7 +39,7 @@ Handler = Callable[..., Awaitable[object]]
 _ERRORS = {400: "bad_request", 401: "not_authorized", 403: "not_authorized", 404: "Object Not Found"}
 
 
-def _matching(rows: list[Row], fields: tuple[str, ...], names: tuple[str, ...], **fixed: str) -> list[Row]:
+def _matching_rows(rows: list[Row], fields: tuple[str, ...], names: tuple[str, ...], **fixed: str) -> list[Row]:
     wanted = {field: "" if name == DEFAULT_EXCHANGE else name for field, name in zip(fields, names, strict=True)}
     return [row for row in rows if all(row[field] == value for field, value in (wanted | fixed).items())]
 
@@ -50,7 +50,7 @@ def _list(rows: Rows, *fields: str, **fixed: str) -> Handler:
     """
 
     async def handle(view: ClusterView, *names: str) -> object:
-        return await listed(_matching(await rows(view), fields, names, **fixed), view.query)
+        return await sort_and_paginate(_matching_rows(await rows(view), fields, names, **fixed), view.query)
 
     return handle
 
@@ -59,23 +59,23 @@ def _list_of(rows: Callable[[ClusterView, str], Awaitable[list[Row]]]) -> Handle
     """Return a handler that lists what belongs to the object that the URL names."""
 
     async def handle(view: ClusterView, name: str) -> object:
-        return await listed(await rows(view, name), view.query)
+        return await sort_and_paginate(await rows(view, name), view.query)
 
     return handle
 
 
-def _one(rows: Rows, kind: str, *fields: str) -> Handler:
+def _single_object_handler(rows: Rows, kind: str, *fields: str) -> Handler:
     """Return a handler for the object whose `fields`, by default its name, equal the URL's path parameters."""
 
     async def handle(view: ClusterView, *names: str) -> object:
-        return only(_matching(await rows(view), fields or ("name",) * len(names), names), kind)
+        return require_one(_matching_rows(await rows(view), fields or ("name",) * len(names), names), kind)
 
     return handle
 
 
-async def _none(view: ClusterView, *_names: str) -> object:
+async def _empty_list(view: ClusterView, *_names: str) -> object:
     """List a kind of object that raftmq does not have, so that tools which take an inventory keep working."""
-    return await listed([], view.query)
+    return await sort_and_paginate([], view.query)
 
 
 async def _cluster_name(view: ClusterView) -> Row:
@@ -111,11 +111,11 @@ ROUTES: Mapping[str, Handler] = {
     "cluster-name": _cluster_name,
     "whoami": _who_am_i,
     "nodes": _list(status.node_rows),
-    "nodes/NAME": _one(status.node_rows, "node"),
+    "nodes/NAME": _single_object_handler(status.node_rows, "node"),
     "vhosts": _list(status.vhost_rows),
-    "vhosts/VHOST": _one(status.vhost_rows, "virtual host"),
+    "vhosts/VHOST": _single_object_handler(status.vhost_rows, "virtual host"),
     "connections": _list(connections.connection_rows),
-    "connections/NAME": _one(connections.connection_rows, "connection"),
+    "connections/NAME": _single_object_handler(connections.connection_rows, "connection"),
     "connections/username/NAME": _list(connections.connection_rows, "user"),
     "connections/NAME/channels": _list_of(connections.channel_rows),
     "vhosts/VHOST/connections": _list(connections.connection_rows),
@@ -124,25 +124,25 @@ ROUTES: Mapping[str, Handler] = {
     "vhosts/VHOST/channels": _list(connections.channel_rows),
     "users": _list(users.user_rows),
     "users/without-permissions": _list(users.users_without_permissions),
-    "users/NAME": _one(users.user_rows, "user"),
+    "users/NAME": _single_object_handler(users.user_rows, "user"),
     "users/NAME/permissions": _list_of(users.permission_rows),
     "permissions": _list(users.permission_rows),
-    "permissions/VHOST/NAME": _one(users.permission_rows, "permission", "user"),
+    "permissions/VHOST/NAME": _single_object_handler(users.permission_rows, "permission", "user"),
     "vhosts/VHOST/permissions": _list(users.permission_rows),
     "parameters": _list(topology.parameter_rows),
     "parameters/NAME": _list(topology.parameter_rows, "component"),
     "parameters/NAME/VHOST": _list(topology.parameter_rows, "component"),
-    "parameters/NAME/VHOST/NAME": _one(topology.parameter_rows, "parameter", "component", "name"),
-    **dict.fromkeys(_EMPTY_LISTS, _none),
+    "parameters/NAME/VHOST/NAME": _single_object_handler(topology.parameter_rows, "parameter", "component", "name"),
+    **dict.fromkeys(_EMPTY_LISTS, _empty_list),
     "queues/VHOST/NAME": queues.get_queue,
     "queues/VHOST/NAME/bindings": _list(_BINDINGS, "destination", destination_type="queue"),
-    "exchanges/VHOST/NAME": _one(topology.exchange_rows, "exchange"),
+    "exchanges/VHOST/NAME": _single_object_handler(topology.exchange_rows, "exchange"),
     "exchanges/VHOST/NAME/bindings/source": _list(_BINDINGS, "source"),
     "exchanges/VHOST/NAME/bindings/destination": _list(_BINDINGS, "destination", destination_type="exchange"),
     "bindings/VHOST/e/NAME/q/NAME": _list(_BINDINGS, "source", "destination", destination_type="queue"),
     "bindings/VHOST/e/NAME/e/NAME": _list(_BINDINGS, "source", "destination", destination_type="exchange"),
-    "policies/VHOST/NAME": _one(topology.policy_rows, "policy"),
-    "operator-policies/VHOST/NAME": _one(_OPERATOR_POLICIES, "operator policy"),
+    "policies/VHOST/NAME": _single_object_handler(topology.policy_rows, "policy"),
+    "operator-policies/VHOST/NAME": _single_object_handler(_OPERATOR_POLICIES, "operator policy"),
     "aliveness-test/VHOST": health.aliveness,
     "healthchecks/node": health.readiness,
     "health/checks/virtual-hosts": health.readiness,
@@ -193,7 +193,7 @@ class ManagementApi:
             headers["WWW-Authenticate"] = ASK_TO_SIGN_IN
         elif code == HTTPStatus.METHOD_NOT_ALLOWED:
             headers["Allow"] = "GET, HEAD"
-        return web.Response(status=code, text=await encoded(body), content_type=JSON, headers=headers)
+        return web.Response(status=code, text=await encode_json(body), content_type=JSON, headers=headers)
 
     async def _result(self, request: web.Request) -> object:
         if request.method not in ("GET", "HEAD"):
@@ -206,7 +206,7 @@ class ManagementApi:
             pairs = list(zip(words, segments, strict=False))
             if len(words) == len(segments) and all(word in (given, "VHOST", "NAME") for word, given in pairs):
                 if "VHOST" in words:
-                    view = _within(view, segments[words.index("VHOST")])
+                    view = _narrow_to_vhost(view, segments[words.index("VHOST")])
                 result = await handler(view, *(given for word, given in pairs if word == "NAME"))
                 return (
                     with_columns(result, view.query) if isinstance(result, dict) and "items" not in result else result
@@ -238,7 +238,7 @@ class ManagementApi:
         return ClusterView(parts, core, client, core.controller.image, vhosts, request.query)
 
 
-def _within(view: ClusterView, name: str) -> ClusterView:
+def _narrow_to_vhost(view: ClusterView, name: str) -> ClusterView:
     """Narrow the view to one virtual host. Raises NotFound, also if the caller may not use it."""
     vhost = VirtualHost(name)
     if view.vhosts.get(vhost.prefix) != vhost:

@@ -17,9 +17,9 @@ from raftmq.core.metadata.image import TopicRecord
 from raftmq.core.metadata.policy_definitions import CLASSIC, QUORUM
 from raftmq.core.metadata.queue_groups import find
 from raftmq.core.metadata.streams import is_stream
-from raftmq.node.scheduling.scheduler import paced
+from raftmq.node.scheduling.scheduler import iterate_with_pauses
 from raftmq.protocols.amqp.declarations import BUILT_IN, Declaration, exchange_of
-from raftmq.protocols.amqp.durable.durable_queues import declared_of
+from raftmq.protocols.amqp.durable.durable_queues import effective_declaration
 from raftmq.protocols.amqp.wire import field_tables
 from raftmq.protocols.amqp.wire.errors import AmqpError
 from raftmq.server.management.cluster_view import ClusterView, Row
@@ -30,17 +30,17 @@ PRODUCT = {"product_name": "raftmq", "product_version": __version__}
 
 
 def _is_visible(view: ClusterView, resource: Resource, key: str) -> bool:
-    return prefix_of(key) in view.vhosts and view.client.sees(resource, key)
+    return prefix_of(key) in view.vhosts and view.client.may_see(resource, key)
 
 
 async def _amqp_queues(view: ClusterView) -> list[TopicRecord]:
     """Return the topics of the durable AMQP queues and streams that the caller may see."""
     return [
         topic
-        async for key, topic in paced(sorted(view.image.topics.items()))
+        async for key, topic in iterate_with_pauses(sorted(view.image.topics.items()))
         if (is_stream(topic.settings) or find(view.image, topic.topic_id, AMQP) is not None)
         and view.covers_queue(key)
-        and view.client.sees(Resource.TOPIC, key)
+        and view.client.may_see(Resource.TOPIC, key)
     ]
 
 
@@ -48,10 +48,10 @@ async def exchange_rows(view: ClusterView) -> list[Row]:
     """Return the exchanges, including the built-in ones, which the cluster creates only with their first binding."""
     rows = {
         (vhost.name, name): _exchange_row(vhost.name, Declaration(name, type=kind))
-        async for vhost in paced(view.vhosts.values())
+        async for vhost in iterate_with_pauses(view.vhosts.values())
         for name, kind in {"": "direct", **BUILT_IN}.items()
     }
-    async for key, exchange in paced(view.image.exchanges.items()):
+    async for key, exchange in iterate_with_pauses(view.image.exchanges.items()):
         if _is_visible(view, Resource.EXCHANGE, key):
             row = _exchange_row(view.vhosts[prefix_of(key)].name, exchange_of(exchange))
             if exchange.alternate:
@@ -71,19 +71,21 @@ async def binding_rows(view: ClusterView) -> list[Row]:
     """Return the bindings whose source and destination the caller may see, first those of the default exchange."""
     image = view.image
     rows = list[Row]()
-    async for topic in paced(await _amqp_queues(view)):
-        name = declared_of(topic).name
+    async for topic in iterate_with_pauses(await _amqp_queues(view)):
+        name = effective_declaration(topic).name
         rows.append(_binding_row(view.vhosts[prefix_of(topic.name)].name, "", name, Binding(name, routing_key=name)))
-    async for key, exchange in paced(sorted(image.exchanges.items())):
+    async for key, exchange in iterate_with_pauses(sorted(image.exchanges.items())):
         if not _is_visible(view, Resource.EXCHANGE, key):
             continue
         vhost = view.vhosts[prefix_of(key)].name
         source = exchange_of(exchange).name
-        async for binding in paced(exchange.bindings):
+        async for binding in iterate_with_pauses(exchange.bindings):
             if binding.label.startswith(SNS):
                 continue  # RabbitMQ's format cannot express its filter
             if binding.topic and _is_visible(view, Resource.TOPIC, binding.topic):
-                rows.append(_binding_row(vhost, source, declared_of(image.topics[binding.topic]).name, binding))
+                rows.append(
+                    _binding_row(vhost, source, effective_declaration(image.topics[binding.topic]).name, binding)
+                )
             elif binding.exchange and _is_visible(view, Resource.EXCHANGE, binding.exchange):
                 rows.append(_binding_row(vhost, source, exchange_of(image.exchanges[binding.exchange]).name, binding))
     return rows
@@ -123,7 +125,7 @@ def _header_value(value: bytes) -> object:
     """
     if value.startswith(b"\0"):
         with suppress(AmqpError, ValueError, LookupError):
-            return field_tables.value_of(value[1:]) if value[1:] else ""
+            return field_tables.decode_value(value[1:]) if value[1:] else ""
     return value.decode(errors="replace") or "undefined"
 
 
@@ -150,7 +152,7 @@ def vhost_metadata(view: ClusterView, vhost: VirtualHost) -> Row:
 
 def _exported_arguments(view: ClusterView, topic: TopicRecord) -> Row:
     """Return a queue's arguments, with its type if an import would otherwise apply another default type."""
-    arguments = dict(declared_of(topic).original.arguments)
+    arguments = dict(effective_declaration(topic).original.arguments)
     if virtual_hosts.default_queue_type(view.image, view.vhosts[prefix_of(topic.name)]) == QUORUM:
         arguments.setdefault("x-queue-type", CLASSIC)
     return arguments
@@ -171,13 +173,13 @@ async def definitions(view: ClusterView) -> Row:
     """
     queues = [
         {
-            "name": declared_of(topic).name,
+            "name": effective_declaration(topic).name,
             "vhost": view.vhosts[prefix_of(topic.name)].name,
             "durable": True,
             "auto_delete": False,
             "arguments": _exported_arguments(view, topic),
         }
-        async for topic in paced(await _amqp_queues(view))
+        async for topic in iterate_with_pauses(await _amqp_queues(view))
     ]
     bindings = [row for row in await binding_rows(view) if row["source"]]
     for row in bindings:
@@ -201,6 +203,6 @@ async def vhost_definitions(view: ClusterView) -> Row:
     """Export one virtual host without naming it, so that the file can be imported into any other."""
     exported = await definitions(view)
     lists = {name: exported[name] for name in ("parameters", "policies", "queues", "exchanges", "bindings")}
-    async for row in paced(row for rows in lists.values() for row in rows):
+    async for row in iterate_with_pauses(row for rows in lists.values() for row in rows):
         del row["vhost"]
     return {**PRODUCT, "metadata": vhost_metadata(view, view.vhost), **lists}

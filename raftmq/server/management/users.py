@@ -14,7 +14,7 @@ from raftmq.common.auth.acl_rules import EVERYONE, Operation, Resource, Rule, ru
 from raftmq.common.virtual_hosts import VirtualHost, local_name
 from raftmq.core.metadata.policy_definitions import DEFAULT_EXCHANGE
 from raftmq.errors import NotFound
-from raftmq.node.scheduling.scheduler import paced
+from raftmq.node.scheduling.scheduler import iterate_with_pauses
 from raftmq.server.management.cluster_view import ClusterView, Row
 from raftmq.v1 import access_pb2, rules_pb2
 
@@ -27,7 +27,7 @@ async def _access(view: ClusterView) -> tuple[dict[str, list[Rule]], rules_pb2.L
     users = await view.client.call(rpc_methods.LIST_USERS, access_pb2.ListUsersRequest())
     listed = await view.client.call(rpc_methods.LIST_RULES, rules_pb2.ListRulesRequest(include_bindings=True))
     rules: dict[str, list[Rule]] = {name: [] for name in (*(user.name for user in users.users), *listed.administrators)}
-    async for message in paced(listed.rules):
+    async for message in iterate_with_pauses(listed.rules):
         rules.setdefault(message.user, []).append(rule_from_proto(message, "rules"))
     of_everyone = rules.pop(EVERYONE, [])
     return {name: rules[name] + of_everyone for name in sorted(rules)}, listed
@@ -50,7 +50,7 @@ async def permission_rows(view: ClusterView, only_user: str = "") -> list[Row]:
         raise NotFound("there is no such user")
     rows = []
     for user in [only_user] if only_user else rules:
-        async for vhost in paced(view.vhosts.values()):
+        async for vhost in iterate_with_pauses(view.vhosts.values()):
             if user in listed.administrators or not listed.are_enforced:
                 patterns = dict.fromkeys(_OPERATIONS, _EVERYTHING)
             else:
@@ -62,7 +62,7 @@ async def permission_rows(view: ClusterView, only_user: str = "") -> list[Row]:
 
 def permission_patterns(rules: Iterable[Rule], vhost: VirtualHost) -> dict[str, str]:
     """Summarize one user's ACL rules as RabbitMQ's "configure", "write" and "read" patterns for a virtual host."""
-    reaching = [rule for rule in rules if rule.reaches(vhost.prefix)]
+    reaching = [rule for rule in rules if rule.applies_to_vhost(vhost.prefix)]
     return {verb: _pattern(reaching, operation) for verb, operation in _OPERATIONS.items()}
 
 

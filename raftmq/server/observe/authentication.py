@@ -21,7 +21,7 @@ def session_cookie(request: web.Request, cluster_id: str) -> str:
     return f"{'__Host-' if request.secure else ''}raftmq-{cluster_id}"
 
 
-def by_connection(request: web.Request) -> Caller:
+def caller_from_connection(request: web.Request) -> Caller:
     """Return the caller that the client's certificate identifies."""
     certificate = None if request.transport is None else request.transport.get_extra_info("peercert")
     return current_listener.get().caller_of(certificate)
@@ -48,7 +48,7 @@ async def caller_of(request: web.Request, observed: NodeParts) -> Caller:
     address = request.remote or ""
     client_address.set(address)
     if observed.config.cluster.permissions is None:
-        return by_connection(request)
+        return caller_from_connection(request)
     authenticator = node_core.dispatcher.authenticator
     session = request.cookies.get(session_cookie(request, authenticator.cluster_id))
     # Prefer the session, because a browser keeps sending a password that it was once asked for, even an old one.
@@ -61,4 +61,4 @@ async def caller_of(request: web.Request, observed: NodeParts) -> Caller:
             problem = error
     if problem is not None:
         raise problem
-    return by_connection(request)
+    return caller_from_connection(request)

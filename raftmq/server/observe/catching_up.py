@@ -25,7 +25,7 @@ class CatchUp:
         """Until this host was in sync once, a replica without a known in-sync set counts as behind. Later, that is only
         an election or a new topic."""
 
-    def behind(
+    def count_out_of_sync(
         self,
         me: NodeId,
         image: MetadataImage,

@@ -19,7 +19,7 @@ from raftmq.common.auth.principals import ANONYMOUS, CallerKind
 from raftmq.common.process_layout import node_of_directory
 from raftmq.errors import PermissionDenied, RaftmqError, Unauthenticated
 from raftmq.server.observe import health, metrics
-from raftmq.server.observe.authentication import by_connection, caller_of, shows_own_certificate
+from raftmq.server.observe.authentication import caller_from_connection, caller_of, shows_own_certificate
 from raftmq.server.observe.exposition import render
 from raftmq.server.observe.health import HealthReport
 from raftmq.server.observe.http import BODY_BYTES_MAX
@@ -45,9 +45,9 @@ class Pages:
         management API.
         """
         self._observed = observed
-        self._own = CollectorRegistry(auto_describe=False)
-        ProcessCollector(registry=self._own)
-        GCCollector(registry=self._own)
+        self._registry = CollectorRegistry(auto_describe=False)
+        ProcessCollector(registry=self._registry)
+        GCCollector(registry=self._registry)
         # With one thread, scrapes that arrive too fast queue behind each other, apart from the node's work.
         self._renderer = ThreadPoolExecutor(1, thread_name_prefix="raftmq-metrics")
         self._further = further
@@ -56,7 +56,7 @@ class Pages:
     def application(self) -> web.Application:
         application = web.Application(client_max_size=BODY_BYTES_MAX)
         routes = application.router
-        routes.add_get("/metrics", self._admitted(self._metrics))
+        routes.add_get("/metrics", self._require_authorization(self._metrics))
         routes.add_get("/healthz", self._healthz)
         routes.add_get("/readyz", self._readyz)
         if self._api is not None:
@@ -70,7 +70,7 @@ class Pages:
     def close(self) -> None:
         self._renderer.shutdown(wait=False, cancel_futures=True)
 
-    def _admitted(
+    def _require_authorization(
         self, page: Callable[[web.Request], Awaitable[web.Response]]
     ) -> Callable[[web.Request], Awaitable[web.Response]]:
         """Wrap the HTTP handler `page` so that it answers only authorized clients."""
@@ -78,7 +78,9 @@ class Pages:
         async def respond(request: web.Request) -> web.Response:
             error = await self._rejection(request)
             if error is None:
-                if (caller := by_connection(request)).kind is CallerKind.USER and self._observed.node_core is not None:
+                if (
+                    caller := caller_from_connection(request)
+                ).kind is CallerKind.USER and self._observed.node_core is not None:
                     # While ACLs are not enforced, this records whom they would deny.
                     self._observed.node_core.dispatcher.dry_run_acl(rpc_methods.DESCRIBE_CLUSTER, caller)
                 return await page(request)
@@ -96,7 +98,7 @@ class Pages:
         enough, even while the node starts.
         """
         permissions = self._observed.config.cluster.permissions
-        caller = by_connection(request)
+        caller = caller_from_connection(request)
         if permissions is None:
             if caller is not ANONYMOUS or not request.secure:
                 return None
@@ -137,8 +139,8 @@ class Pages:
         return web.Response(body=body, headers={"Content-Type": CONTENT_TYPE_PLAIN_0_0_4, **NO_STORE})
 
     def _render(self, readings: Readings) -> bytes:
-        _disk(readings, self._observed.config.data_directory)
-        return render(readings) + generate_latest(self._own)
+        _read_disk_usage(readings, self._observed.config.data_directory)
+        return render(readings) + generate_latest(self._registry)
 
 
 async def _console_is_off(_request: web.Request) -> web.Response:
@@ -149,7 +151,7 @@ def _response(report: HealthReport) -> web.Response:
     return web.Response(status=200 if report.is_well else 503, text=str(report), headers=NO_STORE)
 
 
-def _disk(readings: Readings, directory: Path) -> None:
+def _read_disk_usage(readings: Readings, directory: Path) -> None:
     """Read disk usage and free space from the file system. This can be slow, and must not run on the event loop."""
     try:
         system = os.statvfs(directory)

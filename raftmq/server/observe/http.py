@@ -79,7 +79,7 @@ def _is_liveness_probe(data: bytes) -> bool:
     )
 
 
-class Connection(web.RequestHandler):
+class HttpConnection(web.RequestHandler):
     """One HTTP connection. It is closed if its first request does not arrive in time.
 
     A healthy node answers a liveness probe as soon as it arrives. aiohttp would need four more passes of the event
@@ -87,7 +87,7 @@ class Connection(web.RequestHandler):
     """
 
     def __init__(
-        self, server: web.Server, registry: ConnectionRegistry[Connection], liveness: Callable[[], HealthReport]
+        self, server: web.Server, registry: ConnectionRegistry[HttpConnection], liveness: Callable[[], HealthReport]
     ) -> None:
         super().__init__(
             server,
@@ -164,22 +164,22 @@ class Connection(web.RequestHandler):
 class HttpServer:
     """Serves an aiohttp application on the connections that a listener accepts. Make one with ``create``."""
 
-    def __init__(self, application: web.Application, connections: ConnectionRegistry[Connection]) -> None:
-        application.middlewares.append(self._limited)
+    def __init__(self, application: web.Application, connections: ConnectionRegistry[HttpConnection]) -> None:
+        application.middlewares.append(self._limit_connections)
         application.on_response_prepare.append(_name_server)
         self._runner = web.AppRunner(application, handle_signals=False, shutdown_timeout=0.1)
         self._connections = connections
         self._answering = 0
 
     @classmethod
-    async def create(cls, application: web.Application, connections: ConnectionRegistry[Connection]) -> Self:
+    async def create(cls, application: web.Application, connections: ConnectionRegistry[HttpConnection]) -> Self:
         server = cls(application, connections)
         await server._runner.setup()
         return server
 
-    def accept(self, liveness: Callable[[], HealthReport]) -> Connection:
+    def accept(self, liveness: Callable[[], HealthReport]) -> HttpConnection:
         assert self._runner.server is not None, "``create`` has set it up"
-        return Connection(self._runner.server, self._connections, liveness)
+        return HttpConnection(self._runner.server, self._connections, liveness)
 
     async def close(self) -> None:
         """Close all connections. This is idempotent."""
@@ -188,9 +188,9 @@ class HttpServer:
         await self._runner.cleanup()
 
     @web.middleware
-    async def _limited(self, request: web.Request, handler: Handler) -> web.StreamResponse:
+    async def _limit_connections(self, request: web.Request, handler: Handler) -> web.StreamResponse:
         connection = request.protocol
-        assert isinstance(connection, Connection)
+        assert isinstance(connection, HttpConnection)
         connection.begin(request)
         self._connections.mark_busy(connection)
         self._answering += 1

@@ -16,7 +16,7 @@ from raftmq.server.observe.node_components import NodeParts
 
 if TYPE_CHECKING:
     from raftmq.server.observe.endpoints import AddRoutes, Pages
-    from raftmq.server.observe.http import Connection, HttpServer
+    from raftmq.server.observe.http import HttpConnection, HttpServer
 
 CONNECTIONS_MAX = 128
 """The maximum number of open connections. Beyond it, the connection that has been idle longest is closed."""
@@ -38,7 +38,7 @@ class HttpFrontEnd(FrontEnd):
         further: Callable[[], AddRoutes] | None = None,
         api: Callable[[], AddRoutes] | None = None,
     ) -> None:
-        self.connections: ConnectionRegistry[Connection] = ConnectionRegistry("http", CONNECTIONS_MAX)
+        self.connections: ConnectionRegistry[HttpConnection] = ConnectionRegistry("http", CONNECTIONS_MAX)
         self._observed = observed
         self._further = further
         self._api = api

@@ -63,7 +63,7 @@ class LogSink:
         self._thread.start()
 
     @property
-    def dropped(self) -> int:
+    def dropped_lines(self) -> int:
         """The number of log lines that were dropped so far."""
         return self._dropped
 
@@ -97,7 +97,7 @@ class LogSink:
             self._changed.notify_all()
 
     def _write_lines(self) -> None:
-        while (data := self._next()) is not None:
+        while (data := self._next_line()) is not None:
             if self._must_reopen and self._path is not None:
                 self._must_reopen = False
                 with suppress(OSError), self._path.open("ab") as file:  # on failure, the old file stays in use
@@ -114,7 +114,7 @@ class LogSink:
                 self._is_writing = False
                 self._changed.notify_all()
 
-    def _next(self) -> bytes | None:
+    def _next_line(self) -> bytes | None:
         """Wait for the next log line to write, and return it. If the queue is empty but lines were dropped, return a
         line that reports this. Return None once the sink is closed and empty.
         """
@@ -240,7 +240,7 @@ class _PartitionNames:
 
     def __init__(self, partition_of: PartitionOf) -> None:
         self._partition_of = partition_of
-        self._known: OrderedDict[int, Place] = OrderedDict()
+        self._name_cache: OrderedDict[int, Place] = OrderedDict()
 
     def __call__(self, _logger: object, _method: str, event: EventDict) -> EventDict:
         group = event.get("group")
@@ -255,10 +255,10 @@ class _PartitionNames:
         """Return the topic and partition of a Raft group, from a cache if the topic was deleted recently."""
         partition = self._partition_of(group)
         if partition is None:
-            return self._known.get(group)
-        self._known[group] = partition
-        if len(self._known) > PLACES_MAX:
-            self._known.popitem(last=False)
+            return self._name_cache.get(group)
+        self._name_cache[group] = partition
+        if len(self._name_cache) > PLACES_MAX:
+            self._name_cache.popitem(last=False)
         return partition
 
 

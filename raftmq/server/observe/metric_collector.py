@@ -35,11 +35,11 @@ if TYPE_CHECKING:
 def collect(observed: NodeParts) -> Readings:
     """Return the readings of all metrics at this moment. Must run on the event loop."""
     readings = Readings()
-    _node(readings, observed)
+    _collect_node(readings, observed)
     for (method, reason), calls in observed.counts.snapshot().items():
         readings.put(metrics.CALLS, calls, method, reason)
     if observed.driver is not None:
-        _driver(readings, observed.driver, observed.busy_s)
+        _collect_driver(readings, observed.driver, observed.busy_s)
     if observed.space is not None:
         readings.put(metrics.STORAGE_FLOOR, observed.space.floor)
         readings.put(metrics.STORAGE_LEVEL, observed.space.level)
@@ -58,32 +58,32 @@ def collect(observed: NodeParts) -> Readings:
         from_parity = 0 if observed.parity is None else observed.parity.repairs
         readings.put(metrics.STORAGE_REPAIRED, repair.repaired_files + from_parity)
         readings.put(metrics.STORAGE_REPAIR_FETCHED, repair.fetched_bytes)
-        _records(readings, observed.node_core, observed.config.cluster.limits.produce_memory_bytes)
+        _collect_records(readings, observed.node_core, observed.config.cluster.limits.produce_memory_bytes)
         _load(readings, observed.node_core)
-        _replicas(readings, observed.node_core, observed.counters)
+        _collect_replicas(readings, observed.node_core, observed.counters)
         queue_metrics.collect(readings, observed.node_core, observed.counters.outcomes)
         mirror_metrics.collect(readings, observed.node_core)
         tiering_metrics.collect(readings, observed.node_core)
-        _snapshots(readings, observed.node_core)
-        _cluster(readings, observed.node_core)
-        _groups(readings, observed.node_core)
+        _collect_snapshots(readings, observed.node_core)
+        _collect_cluster(readings, observed.node_core)
+        _collect_groups(readings, observed.node_core)
         open_ms = observed.node_core.transactions.open_ms()
         readings.put(metrics.TRANSACTIONS_OPEN, len(open_ms))
         readings.put(metrics.TRANSACTION_OLDEST, max(open_ms, default=0) / 1000)
     if observed.amqp is not None:
-        _amqp(readings, observed.amqp)
+        _collect_amqp(readings, observed.amqp)
     if observed.sqs is not None:
-        _sqs(readings, observed.sqs)
+        _collect_sqs(readings, observed.sqs)
     if observed.transport is not None:
-        _links(readings, observed.transport)
+        _collect_links(readings, observed.transport)
     if observed.peers is not None:
-        _inbound(readings, observed.peers.stats)
+        _collect_inbound(readings, observed.peers.stats)
         relay = observed.peers.relay
         readings.put(metrics.RELAYED_CONNECTIONS, 0 if relay is None else len(relay.tunnels))
     return readings
 
 
-def _node(readings: Readings, observed: NodeParts) -> None:
+def _collect_node(readings: Readings, observed: NodeParts) -> None:
     readings.put(metrics.BUILD_INFO, 1, __version__)
     state = observed.state()
     readings.put(metrics.NODE_READY, ready(state).is_well)
@@ -112,7 +112,7 @@ def _node(readings: Readings, observed: NodeParts) -> None:
         readings.put(metrics.NODE_DISK_SUSPECT, identity.suspect)
 
 
-def _amqp(readings: Readings, amqp: AmqpFrontEnd) -> None:
+def _collect_amqp(readings: Readings, amqp: AmqpFrontEnd) -> None:
     channels = [channel for connection in amqp.connections for channel in connection.channels.values()]
     readings.put(metrics.AMQP_CONNECTIONS, len(amqp.connections))
     readings.put(metrics.AMQP_CONNECTIONS_BLOCKED, sum(not connection.is_reading for connection in amqp.connections))
@@ -124,7 +124,7 @@ def _amqp(readings: Readings, amqp: AmqpFrontEnd) -> None:
         readings.put(metrics.AMQP_MESSAGES, messages, event)
 
 
-def _sqs(readings: Readings, sqs: SqsFrontEnd) -> None:
+def _collect_sqs(readings: Readings, sqs: SqsFrontEnd) -> None:
     readings.put(metrics.SQS_CONNECTIONS, len(sqs.connections))
     readings.put(metrics.SQS_POLLS, len(sqs.context.polls))
     for (operation, outcome), requests in sqs.context.requests.items():
@@ -133,7 +133,7 @@ def _sqs(readings: Readings, sqs: SqsFrontEnd) -> None:
         readings.put(metrics.SQS_MESSAGES, messages, event)
 
 
-def _driver(readings: Readings, driver: Driver, busy_s: float) -> None:
+def _collect_driver(readings: Readings, driver: Driver, busy_s: float) -> None:
     stats = driver.stats
     readings.put(metrics.STORAGE_QUEUE, stats.queue.spread())
     readings.put(metrics.STORAGE_WRITE, stats.write.spread())
@@ -149,10 +149,10 @@ def _load(readings: Readings, node_core: NodeCore) -> None:
     readings.put(metrics.NODE_SATURATED, is_saturated(node_core.scheduler, budget))
     for work_class, waits in node_core.scheduler.history.waits.items():
         readings.put(metrics.SCHEDULER_WAIT, waits.spread(), work_class.name.lower())
-    readings.put(metrics.MEMORY_USED, budget.used)
+    readings.put(metrics.MEMORY_USED, budget.used_bytes)
     readings.put(metrics.MEMORY_STATE, budget.state_bytes)
     readings.put(metrics.MEMORY_REFUSED, budget.refused)
-    readings.put(metrics.MEMORY_ALLOWED, budget.allowed)
+    readings.put(metrics.MEMORY_ALLOWED, budget.allowed_bytes)
     readings.put(metrics.MEMORY_CAPACITY, budget.capacity)
     sizes = {purpose.value: size for purpose, size in budget.by_purpose.items()} | {
         "waiting_entries": budget.others(),
@@ -166,7 +166,7 @@ def _load(readings: Readings, node_core: NodeCore) -> None:
 # -- records ---------------------------------------------------------------------------------------------------------
 
 
-def _records(readings: Readings, node_core: NodeCore, memory_limit: int) -> None:
+def _collect_records(readings: Readings, node_core: NodeCore, memory_limit: int) -> None:
     traffic = node_core.local_partitions.traffic
     image = node_core.controller.image
     produced = (metrics.PRODUCED_BATCHES, metrics.PRODUCED_RECORDS, metrics.PRODUCED_BYTES)
@@ -182,7 +182,7 @@ def _records(readings: Readings, node_core: NodeCore, memory_limit: int) -> None
         readings.put(metrics.EXCHANGE_REFUSED, counts.refused, exchange)
     for stage, distribution in traffic.stages.items():
         readings.put(metrics.PRODUCE_LATENCY, distribution.spread(), stage)
-    _overflows(readings, node_core.local_partitions.backpressure.overflows, image)
+    _collect_overflows(readings, node_core.local_partitions.backpressure.overflows, image)
     for quota, count in sorted(node_core.dispatcher.quotas.refused.items()):
         readings.put(metrics.QUOTA_REFUSED, count, quota)
     for quota, count in sorted(node_core.dispatcher.quotas.delayed.items()):
@@ -191,7 +191,7 @@ def _records(readings: Readings, node_core: NodeCore, memory_limit: int) -> None
     readings.put(metrics.PRODUCE_MEMORY_LIMIT, memory_limit)
 
 
-def _overflows(readings: Readings, overflows: Overflows, image: MetadataImage) -> None:
+def _collect_overflows(readings: Readings, overflows: Overflows, image: MetadataImage) -> None:
     for counted, metric in ((overflows.refused, metrics.REFUSED_RECORDS), (overflows.dropped, metrics.DROPPED_RECORDS)):
         sums: Counter[tuple[str, str]] = Counter()
         for (group, overflow), records in counted.items():
@@ -204,7 +204,7 @@ def _overflows(readings: Readings, overflows: Overflows, image: MetadataImage) -
 # -- replicas and partitions -----------------------------------------------------------------------------------------
 
 
-def _replicas(readings: Readings, node_core: NodeCore, counters: MonotonicCounters) -> None:
+def _collect_replicas(readings: Readings, node_core: NodeCore, counters: MonotonicCounters) -> None:
     groups = node_core.replicas.groups.values()
     roles = Counter(group.node.role for group in groups)
     for role in Role:
@@ -215,7 +215,7 @@ def _replicas(readings: Readings, node_core: NodeCore, counters: MonotonicCounte
     readings.put(metrics.REPLICAS_APPLY_LAG, lag)
     readings.put(metrics.NODE_LATENESS, node_core.replicas.heartbeats.loop_delay / 1000)
     readings.put(metrics.TAIL_CACHE, sum(group.tail.bytes for group in groups))
-    terms_refused = counters.terms_refused.read({group.id: group.node.terms_refused for group in groups})
+    terms_refused = counters.terms_refused.read({group.id: group.node.refused_term_count for group in groups})
     readings.put(metrics.TERMS_REFUSED, terms_refused)
     readings.put(metrics.CLOCK_JUMPS, counters.clock_jumps.read({group.id: group.clock_jumps for group in groups}))
     seen = node_core.events.elections
@@ -225,10 +225,10 @@ def _replicas(readings: Readings, node_core: NodeCore, counters: MonotonicCounte
     readings.put(metrics.REPLICA_HALTS, seen.halts)
     readings.put(metrics.REPLICA_RESTARTS, seen.started_over)
     readings.put(metrics.REPLICAS_DAMAGED, sum(replica.row.damaged is not None for replica in groups))
-    _led(readings, node_core)
+    _collect_leader_metrics(readings, node_core)
 
 
-def _snapshots(readings: Readings, node_core: NodeCore) -> None:
+def _collect_snapshots(readings: Readings, node_core: NodeCore) -> None:
     sent = node_core.snapshots.stats
     received = node_core.received.stats
     for stats, steps, size, seconds in (
@@ -241,12 +241,16 @@ def _snapshots(readings: Readings, node_core: NodeCore) -> None:
         readings.put(seconds, stats.seconds.spread())
 
 
-def _led(readings: Readings, node_core: NodeCore) -> None:
+def _collect_leader_metrics(readings: Readings, node_core: NodeCore) -> None:
     image = node_core.controller.image
     under_replicated = refusing = waiting = 0
     for replica in node_core.replicas.groups.values():
         leadership = node_core.replicas.leadership(replica.id)
-        if leadership is None or not leadership.is_current or (described := _place(replica.id, image)) is None:
+        if (
+            leadership is None
+            or not leadership.is_current
+            or (described := _partition_labels(replica.id, image)) is None
+        ):
             continue
         topic, partition, min_in_sync = described
         in_sync = len(leadership.announced or ())
@@ -254,17 +258,17 @@ def _led(readings: Readings, node_core: NodeCore) -> None:
         refusing += in_sync < min_in_sync
         if isinstance(leadership, PartitionLeader):
             waiting += len(leadership.pending_acks)
-        _partition(readings, replica, leadership, topic, partition)
+        _collect_partition(readings, replica, leadership, topic, partition)
         if replica.id in image.groups and image.topics[topic].settings.depth:
             read = node_core.maintenance.consumed_positions.lowest_unconsumed(replica.id) or 0
-            low = max(read, replica.machine.whole_from)
+            low = max(read, replica.machine.uncompacted_from)
             readings.put(metrics.PARTITION_DEPTH, max(0, replica.end_offset - low), topic, partition)
     readings.put(metrics.PARTITIONS_UNDER_REPLICATED, under_replicated)
     readings.put(metrics.PARTITIONS_REFUSING, refusing)
     readings.put(metrics.PRODUCE_WAITING_BATCHES, waiting)
 
 
-def _place(group: GroupId, image: MetadataImage) -> tuple[str, int, int] | None:
+def _partition_labels(group: GroupId, image: MetadataImage) -> tuple[str, int, int] | None:
     """Return (topic, partition, min_in_sync_replicas) of a Raft group, or None if it was deleted. The minimum is 0 for
     the controller's Raft group, which stores no records.
     """
@@ -282,7 +286,9 @@ def _place(group: GroupId, image: MetadataImage) -> tuple[str, int, int] | None:
     )
 
 
-def _partition(readings: Readings, replica: Replica, leadership: Leadership, topic: str, partition: int) -> None:
+def _collect_partition(
+    readings: Readings, replica: Replica, leadership: Leadership, topic: str, partition: int
+) -> None:
     node = replica.node
     machine = replica.machine
     readings.put(metrics.PARTITION_REPLICAS, len(replica.voters()), topic, partition)
@@ -302,7 +308,7 @@ def _partition(readings: Readings, replica: Replica, leadership: Leadership, top
 # -- the cluster -----------------------------------------------------------------------------------------------------
 
 
-def _cluster(readings: Readings, node_core: NodeCore) -> None:
+def _collect_cluster(readings: Readings, node_core: NodeCore) -> None:
     image = node_core.controller.image
     leader = node_core.controller.controller()
     readings.put(metrics.CONTROLLER_KNOWN, leader is not None)
@@ -311,19 +317,19 @@ def _cluster(readings: Readings, node_core: NodeCore) -> None:
     fenced = sum(node.fenced for node in image.nodes.values())
     readings.put(metrics.CLUSTER_NODES, len(image.nodes) - fenced, "live")
     readings.put(metrics.CLUSTER_NODES, fenced, "fenced")
-    standing = node_core.controller.version_standing()
+    standing = node_core.controller.version_status()
     readings.put(metrics.CLUSTER_VERSION, standing.version)
     readings.put(metrics.CLUSTER_VERSION_NEWEST, standing.newest)
     readings.put(metrics.CLUSTER_PARTITIONS, len(image.groups))
     leaderless = sum(node_core.replicas.leader_of(group) is None for group in image.groups)
     readings.put(metrics.CLUSTER_LEADERLESS, leaderless)
     for node in sorted(image.nodes):
-        silence_ms = node_core.replicas.silence(node)
+        silence_ms = node_core.replicas.silence_ms(node)
         if node != node_core.me.node and silence_ms < SILENCE_MAX_MS:
             readings.put(metrics.NODE_SILENCE, silence_ms / 1000, node)
 
 
-def _groups(readings: Readings, node_core: NodeCore) -> None:
+def _collect_groups(readings: Readings, node_core: NodeCore) -> None:
     for group in node_core.coordinator.led_groups()[:SERIES_MAX]:
         readings.put(metrics.GROUP_MEMBERS, len(group.members), group.name)
     for name, topic, partition, lag in node_core.lag.known:
@@ -331,7 +337,7 @@ def _groups(readings: Readings, node_core: NodeCore) -> None:
         readings.put(metrics.GROUP_LAG, lag.age_ms / 1000, name, topic, partition)
 
 
-def _links(readings: Readings, transport: GrpcTransport) -> None:
+def _collect_links(readings: Readings, transport: GrpcTransport) -> None:
     for link in transport.stats:
         labels = (link.node, link.channel.name.lower())
         readings.put(metrics.LINK_UP, link.is_up, *labels)
@@ -346,7 +352,7 @@ def _links(readings: Readings, transport: GrpcTransport) -> None:
         readings.put(metrics.LINK_QUEUED_BYTES, link.queued_bytes, *labels)
 
 
-def _inbound(readings: Readings, inbound: InboundStats) -> None:
+def _collect_inbound(readings: Readings, inbound: InboundStats) -> None:
     readings.put(metrics.INBOUND_STREAMS, inbound.streams)
     readings.put(metrics.INBOUND_REFUSED, inbound.refused_streams)
     readings.put(metrics.INBOUND_MESSAGES, inbound.messages)

@@ -12,7 +12,7 @@ from raftmq.server.observe.metrics import Readings
 
 def collect(readings: Readings, node_core: NodeCore) -> None:
     clock = node_core.queues.clock
-    led = node_core.replicas.led
+    led = node_core.replicas.led_replicas
     differences: set[tuple[str, str, str]] = set()
     for topic in node_core.controller.image.topics.values():
         if not topic.mirror_source:

@@ -13,7 +13,7 @@ RANGES_SHOWN = 5
 
 def collect(readings: Readings, node_core: NodeCore) -> None:
     tiering = node_core.tiering
-    led = node_core.replicas.led
+    led = node_core.replicas.led_replicas
     if tiering is None:
         return
     for topic in node_core.controller.image.topics.values():
@@ -28,7 +28,9 @@ def collect(readings: Readings, node_core: NodeCore) -> None:
             if partition.group in led and (
                 lost := tiering.bucket.lost_offsets(partition.group, led[partition.group].machine.log_start_offset)
             ):
-                readings.put(metrics.TIER_LOST, sum(map(len, lost)), topic.name, str(partition.partition), _shown(lost))
+                readings.put(
+                    metrics.TIER_LOST, sum(map(len, lost)), topic.name, str(partition.partition), _format_ranges(lost)
+                )
     readings.put(metrics.TIER_UPLOADED, tiering.uploader.uploaded_bytes)
     readings.put(metrics.TIER_READ, tiering.bucket.read_bytes)
     readings.put(metrics.TIER_DELETED, tiering.sweeper.deleted)
@@ -40,6 +42,6 @@ def collect(readings: Readings, node_core: NodeCore) -> None:
     readings.put(metrics.TIER_CONFLICT, tiering.ownership.has_conflict)
 
 
-def _shown(ranges: Sequence[range]) -> str:
+def _format_ranges(ranges: Sequence[range]) -> str:
     shown = ",".join(f"{offsets[0]}-{offsets[-1]}" for offsets in ranges[:RANGES_SHOWN])
     return shown if len(ranges) <= RANGES_SHOWN else f"{shown},..."

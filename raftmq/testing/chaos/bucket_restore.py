@@ -29,7 +29,7 @@ from raftmq.config import ClusterConfig
 from raftmq.errors import RaftmqError
 from raftmq.testing import seaweedfs
 from raftmq.testing.clients.producer import Abort
-from raftmq.testing.cluster_launcher import PORTS, Processes, addresses, configuration, free_ports, started
+from raftmq.testing.cluster_launcher import PORTS, Processes, addresses, configuration, free_ports, running_cluster
 
 TOPIC = "payments"
 QUEUE_GROUP = "booking"
@@ -46,7 +46,7 @@ class CommandFailed(Exception):
 
 
 @dataclass(slots=True)
-class History:
+class RestoreHistory:
     """What the clients observed before the loss and after the restore. A record's value is "TRANSACTION.POSITION"."""
 
     committed: dict[int, float] = field(default_factory=dict)
@@ -104,7 +104,7 @@ class Commands:
     options: tuple[str, ...] = ()
 
     @asynccontextmanager
-    async def running(self, *arguments: str) -> AsyncIterator[asyncio.StreamReader]:
+    async def run_in_background(self, *arguments: str) -> AsyncIterator[asyncio.StreamReader]:
         """Yield the output of a command, and kill it with SIGKILL at the end of the block."""
         process = await self._start(*arguments)
         assert process.stdout is not None
@@ -137,16 +137,16 @@ async def run(
     launch: Callable[[ClusterConfig], Processes],
     note: Callable[[str], None],
     ports: range = PORTS,
-) -> History:
+) -> RestoreHistory:
     """Run the experiment in `folder`, and report each step through `note`. Raises TimeoutError and CommandFailed."""
-    history = History()
+    history = RestoreHistory()
     for name in ("old", "new"):
         (folder / name).mkdir(parents=True)
     (folder / "backup.key").write_text(secrets.token_hex(32))
     with seaweedfs.running_seaweedfs(weed, folder / "store", free_ports(seaweedfs.PORT_COUNT, ports)) as store:
         commands = Commands(python, folder, store.environment, ("--key-file", str(folder / "backup.key")))
         async with asyncio.timeout(LIMIT_S):
-            async with started(launch(configuration("old", folder / "old", within=ports))) as old:
+            async with running_cluster(launch(configuration("old", folder / "old", within=ports))) as old:
                 await _run_until_loss(old, commands, store.pid, history, note)
             for node in old.nodes:
                 shutil.rmtree(old.config.node(node).data_directory)
@@ -156,13 +156,13 @@ async def run(
             await commands.run("verify", URL)
             await commands.run("restore", URL, "--config", str(folder / "new/cluster.yml"))
             note("restored a new cluster from the bucket")
-            async with started(launch(new)) as cluster, connect(addresses(cluster)) as client:
+            async with running_cluster(launch(new)) as cluster, connect(addresses(cluster)) as client:
                 await _resume(client, history)
     return history
 
 
 async def _run_until_loss(
-    cluster: Processes, commands: Commands, store_pid: int, history: History, note: Callable[[str], None]
+    cluster: Processes, commands: Commands, store_pid: int, history: RestoreHistory, note: Callable[[str], None]
 ) -> None:
     chain = f"{4 * INTERVAL_S}s"
     backup = ["backup", URL, "--bootstrap", addresses(cluster)]
@@ -173,10 +173,10 @@ async def _run_until_loss(
         await client.queues.set_group(TOPIC, QUEUE_GROUP)
         applications = [asyncio.create_task(work(client, history)) for work in (_produce, _work)]
         try:
-            async with commands.running(*backup) as points:
+            async with commands.run_in_background(*backup) as points:
                 await _await_points(points, 2)
             note("killed the backup")
-            points = await stack.enter_async_context(commands.running(*backup))
+            points = await stack.enter_async_context(commands.run_in_background(*backup))
             await cluster.kill(node := random.choice(cluster.nodes))
             note(f"killed node {node}")
             await _await_points(points, 2)
@@ -208,7 +208,7 @@ async def _await_points(output: asyncio.StreamReader, number: int) -> None:
             raise CommandFailed("'raftmq backup' has exited")
 
 
-async def _produce(client: Client, history: History) -> None:
+async def _produce(client: Client, history: RestoreHistory) -> None:
     """Write transactions to all partitions, and abort every third."""
     for number in count():
         with suppress(RaftmqError, Abort):
@@ -223,7 +223,7 @@ async def _produce(client: Client, history: History) -> None:
         await asyncio.sleep(0.02)
 
 
-async def _work(client: Client, history: History) -> None:
+async def _work(client: Client, history: RestoreHistory) -> None:
     async with client.queue(TOPIC, QUEUE_GROUP, lease_ms=2_000) as worker:
         async for message in worker:
             history.received.add(message.value or b"")
@@ -232,7 +232,7 @@ async def _work(client: Client, history: History) -> None:
                 history.acknowledged[message.value or b""] = time.monotonic()
 
 
-async def _resume(client: Client, history: History) -> None:
+async def _resume(client: Client, history: RestoreHistory) -> None:
     """Read the restored topic, commit a new transaction, and drain the queue."""
     async with client.consumer(TOPIC, start="earliest", until="high_watermark") as reader:
         history.restored = [record.value or b"" async for record in reader]

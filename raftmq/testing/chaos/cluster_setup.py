@@ -19,7 +19,7 @@ from raftmq.testing.chaos.application import login, triggers
 from raftmq.testing.chaos.cluster_monitor import Observer, direct_client
 from raftmq.testing.chaos.experiment import AmqpClients, Experiment, KafkaClients, SqsClients
 from raftmq.testing.chaos.fault_targets import TOPIC, Capabilities, RunContext
-from raftmq.testing.chaos.faults.base import Layered, Shimmed
+from raftmq.testing.chaos.faults.base import InNodeFault, PreloadFault
 from raftmq.testing.chaos.live_view import View
 from raftmq.testing.chaos.node_faults import Frames
 from raftmq.testing.chaos.proxies import Proxies
@@ -87,7 +87,7 @@ async def start_cluster(
         if login_method:
             built = login.secure(built, login_method)
         try:
-            return await stack.enter_async_context(_arena(experiment, settings, built, means, view))
+            return await stack.enter_async_context(_running_arena(experiment, settings, built, means, view))
         except Exception as error:
             if left == 1 or asyncio.get_running_loop().time() > gives_up:
                 raise
@@ -95,7 +95,7 @@ async def start_cluster(
     raise AssertionError("unreachable: the last attempt to start the cluster must return or raise")
 
 
-async def _ready(processes: Processes) -> None:
+async def _wait_until_ready(processes: Processes) -> None:
     """Wait until all nodes are up, and raise an error as soon as one exits."""
     ready = asyncio.create_task(processes.wait_ready(timeout=START_SECONDS))
     while not ready.done():
@@ -109,7 +109,7 @@ async def _ready(processes: Processes) -> None:
 
 
 @asynccontextmanager
-async def _arena(
+async def _running_arena(
     experiment: Experiment, settings: Settings, built: Topology, means: Capabilities, view: View
 ) -> AsyncIterator[RunContext]:
     """Start the cluster with its proxies and fault tools, yield it once it is stable, and always shut it down."""
@@ -135,7 +135,7 @@ async def _arena(
             stack.push_async_callback(processes.kill, node)
         for node in built.nodes:
             await processes.start(node)
-        await _ready(processes)
+        await _wait_until_ready(processes)
         admin = await stack.enter_async_context(direct_client(ports, dict(built.routes.values()), built.tls))
         if isinstance(built, login.SecuredTopology):
             await stack.enter_async_context(login.credentials(built, admin))
@@ -175,12 +175,12 @@ def _attach(
     shims: dict[NodeId, Shim] = {}
     layers: dict[NodeId, Frames] = {}
     root = directory.resolve()
-    kinds = [faults.kind(plan, means) for plan in experiment.faults]
-    if any(issubclass(kind, Shimmed) for kind in kinds):
+    kinds = [faults.fault_class(plan, means) for plan in experiment.faults]
+    if any(issubclass(kind, PreloadFault) for kind in kinds):
         library = shim.build(root)
         keeps = any(kind.keeps_synced for kind in kinds)
         shims = {node: Shim(library, root / f"{node}.cells", keeps_synced=keeps) for node in nodes}
-    if any(issubclass(kind, Layered) for kind in kinds):
+    if any(issubclass(kind, InNodeFault) for kind in kinds):
         layers = {node: Frames(root / f"{node}.frames", create=True) for node in nodes}
     traced: tuple[str, ...] = ()
     if experiment.application is not None:

@@ -26,12 +26,12 @@ from raftmq.testing.chaos.application.runner import Application
 from raftmq.testing.chaos.cluster_setup import Settings as Settings
 from raftmq.testing.chaos.cluster_setup import start_cluster
 from raftmq.testing.chaos.experiment import BURST_TOPIC, Experiment, schedule
-from raftmq.testing.chaos.fault_scheduler import FaultScheduler, described
+from raftmq.testing.chaos.fault_scheduler import FaultScheduler, describe_error
 from raftmq.testing.chaos.fault_schema import Burst, DiskFull, FlipBit, PowerCut
 from raftmq.testing.chaos.fault_targets import TOPIC, Capabilities, RunContext
 from raftmq.testing.chaos.faults import burst, disk
 from raftmq.testing.chaos.live_view import View
-from raftmq.testing.chaos.run_validity import why_pointless
+from raftmq.testing.chaos.run_validity import reasons_cannot_pass
 from raftmq.testing.chaos.storage_features import StorageFeatures, open_bucket
 from raftmq.testing.chaos.topology import Topology
 from raftmq.testing.chaos.verdict import (
@@ -50,8 +50,8 @@ from raftmq.testing.chaos.workloads.shared_state import Load
 from raftmq.testing.history.history import History
 from raftmq.testing.history.jsonl_recorder import Recorder, load
 from raftmq.testing.history.properties.resource_leaks import SAMPLES_MIN
-from raftmq.testing.load.tasks import Work, in_background
-from raftmq.testing.orphan_reaper import orphans_reaped
+from raftmq.testing.load.tasks import Work, run_in_background
+from raftmq.testing.orphan_reaper import reap_orphans_on_death
 
 COUNT_EVERY_S = 1.0
 MEASURED_AT_S = 1.9
@@ -68,7 +68,7 @@ async def run(experiment: Experiment, settings: Settings, view: View) -> tuple[V
     folder.mkdir(parents=True)
     _write_json(folder / EXPERIMENT_FILE, experiment.model_dump(mode="json"))
     _write_json(folder / RUN_FILE, {"seed": settings.seed})
-    if reasons := why_pointless(experiment):
+    if reasons := reasons_cannot_pass(experiment):
         return _end(folder, Verdict(experiment.name, Level.INVALID, tuple(reasons)), History())
     fault_log: list[dict[str, Any]] = []
     left = ""
@@ -76,10 +76,10 @@ async def run(experiment: Experiment, settings: Settings, view: View) -> tuple[V
     begun = False
     try:
         async with AsyncExitStack() as stack:
-            means = _means(experiment, settings, stack)
-            if reasons := _missing(experiment, means):
+            means = _detect_fault_tools(experiment, settings, stack)
+            if reasons := _missing_requirements(experiment, means):
                 return _end(folder, Verdict(experiment.name, Level.UNAVAILABLE, tuple(reasons)), History())
-            stack.enter_context(orphans_reaped())
+            stack.enter_context(reap_orphans_on_death())
             view.recorder = stack.enter_context(history)
             view.note(f"start a temporary cluster for the experiment {experiment.name}")
             if "growth" in experiment.properties and experiment.duration + experiment.settle < GROWTH_S:
@@ -93,13 +93,13 @@ async def run(experiment: Experiment, settings: Settings, view: View) -> tuple[V
                 await _Run(experiment, settings, arena, history, view, fault_log).run(bucket)
             except Exception as error:  # noqa: BLE001  any error makes the run inconclusive
                 began = "the run was aborted" if begun else "the cluster did not start"
-                view.note(f"{began}: {described(error)}")
-                history.write("broken", message=f"{began}: {described(error)}")
+                view.note(f"{began}: {describe_error(error)}")
+                history.write("broken", message=f"{began}: {describe_error(error)}")
             except asyncio.CancelledError:
                 history.write("broken", message="the run was interrupted")  # for `raftmq chaos check`
                 raise
     except Exception as error:  # noqa: BLE001  teardown failed, so processes may be left over
-        left = f"cleanup after the run failed: {described(error)}"
+        left = f"cleanup after the run failed: {describe_error(error)}"
     finally:
         (folder / FAULTS_FILE).write_text("".join(json.dumps(entry) + "\n" for entry in fault_log))
         sizes = {path.name: path.stat().st_size for path in folder.glob("*.jsonl")}
@@ -109,7 +109,7 @@ async def run(experiment: Experiment, settings: Settings, view: View) -> tuple[V
         view.note(f"check {events.events:,} events")
         verdict = await asyncio.to_thread(judge, experiment, events, fault_log)
     except Exception as error:  # noqa: BLE001  a check with a bug: `raftmq chaos check` shows where
-        reason = f"the history could not be checked: {described(error)}"
+        reason = f"the history could not be checked: {describe_error(error)}"
         verdict = Verdict(experiment.name, Level.INVALID, (reason,))
         events = History()
     if left:
@@ -123,7 +123,7 @@ def _end(folder: Path, verdict: Verdict, events: History) -> tuple[Verdict, Hist
     return verdict, events
 
 
-def _means(experiment: Experiment, settings: Settings, stack: AsyncExitStack) -> Capabilities:
+def _detect_fault_tools(experiment: Experiment, settings: Settings, stack: AsyncExitStack) -> Capabilities:
     """Detect which fault injection tools work on this machine, and mount the file systems that the experiment needs."""
     built = topology.build(experiment.cluster, settings.folder, proxied=proxies.why_missing() is None)
     return Capabilities(
@@ -134,8 +134,10 @@ def _means(experiment: Experiment, settings: Settings, stack: AsyncExitStack) ->
     )
 
 
-def _missing(experiment: Experiment, means: Capabilities) -> list[str]:
-    reasons = [(fault.fault, faults.kind(fault, means).available(fault, means)) for fault in experiment.faults]
+def _missing_requirements(experiment: Experiment, means: Capabilities) -> list[str]:
+    reasons = [
+        (fault.fault, faults.fault_class(fault, means).unavailable_reason(fault, means)) for fault in experiment.faults
+    ]
     tls = experiment.cluster.tls
     loads: list[tuple[str, str]] = [
         (plan.workload, workloads.why_unavailable(plan, tls=tls)) for plan in experiment.workloads
@@ -194,21 +196,21 @@ class _Run:
             )
         async with AsyncExitStack() as stack:
             stack.push_async_callback(clients.close)
-            await stack.enter_async_context(in_background(self._supervisors()))
+            await stack.enter_async_context(run_in_background(self._supervisors()))
             if experiment.application is not None:
                 arena.application = Application(
                     experiment.application, arena.topology, arena.folder, arena.admin, self.recorder
                 )
                 stack.push_async_callback(arena.application.close)
-            async with in_background(self._monitors()):
+            async with run_in_background(self._monitors()):
                 if self._storage is not None:
                     stack.push_async_callback(self._storage.close)
                     self.view.phase = "filling the disks"
                     await self._storage.fill(clients)
-                await self._under_load(clients)
+                await self._run_under_load(clients)
                 await self._drain(clients)
                 arena.roles.record_terms(self.recorder)
-            await self._last_reading(clients)
+            await self._final_read(clients)
             if self._storage is not None:
                 self.view.phase = "promotion and restore"
                 await self._storage.finish()
@@ -266,7 +268,7 @@ class _Run:
             self.view.counts = await clients.counts()
             await asyncio.sleep(COUNT_EVERY_S)
 
-    async def _under_load(self, clients: Workloads) -> None:
+    async def _run_under_load(self, clients: Workloads) -> None:
         experiment = self.experiment
         arena = self.arena
         view = self.view
@@ -289,7 +291,7 @@ class _Run:
         view.ends_s = self.recorder.now_us / 1e6 + experiment.duration + experiment.settle
         view.phase = "load and faults"
         view.note(f"load begins; seed {self.settings.seed}")
-        async with in_background([self._faults_and_recovery(clients), self._watch_clients(clients)]) as tasks:
+        async with run_in_background([self._faults_and_recovery(clients), self._watch_clients(clients)]) as tasks:
             await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
 
     async def _faults_and_recovery(self, clients: Workloads) -> None:
@@ -320,8 +322,8 @@ class _Run:
     async def _drain(self, clients: Workloads) -> None:
         """Wait until all client operations finish or time out, and then until workers and consumers catch up."""
         self.view.phase = "waiting for operations in flight"
-        for task in chain(*await clients.each(WorkloadRunner.stop_sending)):
-            self._amiss(
+        for task in chain(*await clients.run_in_each(WorkloadRunner.stop_sending)):
+            self._record_problem(
                 f"{task} was still waiting for a response {DRAIN_SECONDS:.0f} s after the load ended", late=True
             )
         await final_readback.drain(clients)
@@ -330,15 +332,15 @@ class _Run:
             await self.arena.application.finish()
         await self.arena.observer.stop()
 
-    async def _last_reading(self, clients: Workloads) -> None:
+    async def _final_read(self, clients: Workloads) -> None:
         self.view.phase = "final read"
         self.view.note("wait until the replicas are identical, and read all records")
         for message, late in await final_readback.read_out(self.arena, clients):
-            self._amiss(message, late=late)
+            self._record_problem(message, late=late)
         await clients.finish()
         cluster_monitor.write_resources(self.arena.processes, self.recorder)
 
-    def _amiss(self, message: str, *, late: bool) -> None:
+    def _record_problem(self, message: str, *, late: bool) -> None:
         self.view.note(message)
         self.recorder.write("amiss", message=message, late=late)
 

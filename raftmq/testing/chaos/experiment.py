@@ -93,7 +93,7 @@ class ClusterPlan(Model):
     tls: bool = False
     """Whether connections are encrypted, and clients need certificates and permissions."""
 
-    def like(self, config: ClusterConfig) -> Self:
+    def from_cluster_file(self, config: ClusterConfig) -> Self:
         """Return a plan with the node count, timeouts, limits and topic defaults of a cluster.yml.
 
         Topic settings that this plan sets explicitly are kept.
@@ -732,7 +732,7 @@ def parse(text: str, *, source: str) -> Experiment:
         raise ExperimentError(source, problems_of(error, Experiment, VARIANTS), text) from error
 
 
-def changed(experiment: Experiment, changes: Mapping[str, object]) -> Experiment:
+def with_changes(experiment: Experiment, changes: Mapping[str, object]) -> Experiment:
     """Return a copy with some keys changed. Raises ExperimentError if the result is invalid."""
     try:
         return Experiment.model_validate(experiment.model_dump(mode="json") | dict(changes))

@@ -21,7 +21,7 @@ from raftmq.testing.chaos.live_view import View
 from raftmq.testing.chaos.storage_features import StorageFeatures
 from raftmq.testing.chaos.verdict import with_role_checked
 from raftmq.testing.history.jsonl_recorder import Recorder
-from raftmq.testing.load.tasks import in_background, run_all
+from raftmq.testing.load.tasks import run_all, run_in_background
 
 SILENT_WAIT_S = 5.0
 CALM_S, CALM_EVERY_S = 3 * USAGE_EVERY_S, 90.0
@@ -29,7 +29,7 @@ CALM_S, CALM_EVERY_S = 3 * USAGE_EVERY_S, 90.0
 faults that take turns would otherwise follow each other without such a gap."""
 
 
-def described(error: Exception) -> str:
+def describe_error(error: Exception) -> str:
     return str(error) if isinstance(error, NotAsPlanned) else f"{type(error).__name__}: {error}"
 
 
@@ -61,11 +61,11 @@ class FaultScheduler:
         """Inject each scheduled fault at its time. Returns when the load period is over and all faults are healed."""
         began = asyncio.get_running_loop().time()
         occurrences = schedule(self.experiment.faults, self.experiment.duration, self.seed)
-        async with in_background([self._measure_when_steady()]):
+        async with run_in_background([self._measure_when_steady()]):
             await run_all(
                 [
                     asyncio.sleep(self.experiment.duration),
-                    *(self._occur(occurrence, began) for occurrence in occurrences),
+                    *(self._run_occurrence(occurrence, began) for occurrence in occurrences),
                 ]
             )
         await self._repeat_until_hit()
@@ -92,7 +92,7 @@ class FaultScheduler:
                 with suppress(Exception):  # the checks report a cluster that does not recover
                     await self.arena.processes.wait_ready()
 
-    async def _occur(self, occurrence: Occurrence, began: float) -> None:
+    async def _run_occurrence(self, occurrence: Occurrence, began: float) -> None:
         loop = asyncio.get_running_loop()
         await asyncio.sleep(began + occurrence.begin - loop.time())
         late_s = loop.time() - began - occurrence.begin
@@ -111,7 +111,7 @@ class FaultScheduler:
                 with suppress(Exception):  # the checks report a cluster that does not recover
                     await self.arena.processes.wait_ready()
                 if storage is not None and self.log[-1]["fired"]:
-                    await storage.upgraded()
+                    await storage.on_upgraded()
                     if self.measure_capacity is not None:
                         await self.measure_capacity()
 
@@ -123,7 +123,7 @@ class FaultScheduler:
         return all(entry["repeat_of"] != number for entry in self.log)
 
     async def _run_fault(self, plan: FaultPlan, lasts: float, late_s: float = 0.0) -> None:
-        kind = faults.kind(plan, self.arena.means)
+        kind = faults.fault_class(plan, self.arena.means)
         for part in kind.split(plan, self.arena):
             await self._run_part(kind(part, self.arena), plan, lasts, late_s)
 
@@ -167,16 +167,18 @@ class FaultScheduler:
             await asyncio.shield(self._attempt(fault.heal(), entry))
             if fault.is_punctual:
                 entry["ended_late_s"] = round(loop.time() - ends, 3)
-            self._healed(number, fault, entry)
+            self._record_heal(number, fault, entry)
 
     async def _attempt(self, step: Any, entry: dict[str, Any]) -> None:
         """Run one step of a fault. A failure makes the run invalid but does not end it."""
         try:
             await step
         except Exception as error:  # noqa: BLE001  the fault's log records the error
-            entry["error"] = f"{entry['error']}; then {described(error)}" if "error" in entry else described(error)
+            entry["error"] = (
+                f"{entry['error']}; then {describe_error(error)}" if "error" in entry else describe_error(error)
+            )
 
-    def _healed(self, number: int, fault: Fault[Any], entry: dict[str, Any]) -> None:
+    def _record_heal(self, number: int, fault: Fault[Any], entry: dict[str, Any]) -> None:
         self.view.active.pop(number, None)
         self.arena.roles.record_terms(self.recorder)
         self.recorder.write("fault", type="heal", fault=number, name=fault.title)

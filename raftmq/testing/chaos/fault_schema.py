@@ -416,7 +416,7 @@ class ClockRate(Targeted):
     """The seconds that the clocks count per real second. It must not be 1."""
 
     @model_validator(mode="after")
-    def _differs(self) -> Self:
+    def _check_rate_differs(self) -> Self:
         if self.rate == 1:
             raise ValueError("the rate must not be 1, which is the normal clock speed")
         return self
@@ -454,7 +454,7 @@ class Messages(Timed):
     fewest = 2
 
     @model_validator(mode="after")
-    def _does_something(self) -> Self:
+    def _check_has_effect(self) -> Self:
         if not (self.duplicate or self.reorder or self.replay):
             raise ValueError("set at least one of 'duplicate', 'reorder' and 'replay'")
         return self
@@ -583,7 +583,7 @@ class StrikeApplication(Timed):
         return self
 
     @model_validator(mode="after")
-    def _cuts_everything(self) -> Self:
+    def _check_cut_scope(self) -> Self:
         if self.manner == "cut" and (self.count > 1 or (self.process and not self.after_output)):
             raise ValueError(
                 "'manner: cut' disconnects the whole application from the cluster, so it takes no 'process' or 'count'"

@@ -96,7 +96,7 @@ class RunContext:
     async def wait_for_role(self, plan: Targeted) -> None:
         """Wait until a node has the role that a fault targets, for at most ROLE_SECONDS."""
         deadline = asyncio.get_running_loop().time() + ROLE_SECONDS
-        while plan.role and not _candidates(plan.role, self.roles.now(self.partition_for(plan))):
+        while plan.role and not _candidates(plan.role, self.roles.current_leadership(self.partition_for(plan))):
             if asyncio.get_running_loop().time() > deadline:
                 return
             await asyncio.sleep(0.05)
@@ -108,7 +108,7 @@ class RunContext:
             return (NodeId(plan.target),), None
         if plan.role is None:
             return self.nodes if plan.target == "all" else (self.rng.choice(self.nodes),), None
-        seen = self.roles.now(self.partition_for(plan))
+        seen = self.roles.current_leadership(self.partition_for(plan))
         candidates = _candidates(plan.role, seen)
         if not candidates:
             raise NotAsPlanned(f"no node had the role '{plan.role}' for {seen.partition} within {ROLE_SECONDS:g} s")

@@ -80,40 +80,40 @@ class FaultyReceiver:
         if is_marked(cells, Order.DROP_FROM, peer.node):
             self._count(Count.DROPPED)
         elif is_marked(cells, Order.HOLD_FROM, peer.node) or any(held.node == peer.node for held, _ in self._held):
-            self._hold(peer, frame)
+            self._hold_back(peer, frame)
         elif is_marked(cells, Order.DELAY_FROM, peer.node):
             self._count(Count.DELAYED)
-            self._later(cells[Order.DELAY_MS] / 1000, peer, frame)
-        elif self._drawn(Order.REORDER):
+            self._deliver_later(cells[Order.DELAY_MS] / 1000, peer, frame)
+        elif self._should_inject(Order.REORDER):
             self._count(Count.REORDERED)
             messages = list(frame.messages)
             self._rng.shuffle(messages)
-            self._later(self._rng.uniform(*LATE_S), peer, replace(frame, messages=tuple(messages)))
+            self._deliver_later(self._rng.uniform(*LATE_S), peer, replace(frame, messages=tuple(messages)))
         else:
             self._receiver.on_frame(peer, frame)
-            self._again(peer, frame)
+            self._duplicate_or_replay(peer, frame)
 
-    def _again(self, peer: PeerInfo, frame: Frame) -> None:
+    def _duplicate_or_replay(self, peer: PeerInfo, frame: Frame) -> None:
         """Duplicate a frame that was delivered normally, and sometimes replay an old one."""
-        if self._drawn(Order.DUPLICATE):
+        if self._should_inject(Order.DUPLICATE):
             self._count(Count.DUPLICATED)
-            self._later(self._rng.choice((0.0, self._rng.uniform(*LATE_S))), peer, frame)
-        if self._past and self._drawn(Order.REPLAY):
+            self._deliver_later(self._rng.choice((0.0, self._rng.uniform(*LATE_S))), peer, frame)
+        if self._past and self._should_inject(Order.REPLAY):
             old_peer, old = self._past[self._rng.randrange(len(self._past))]
             # A stream from another boot of the node would have been rejected.
             if self._boots[old_peer.node] == old_peer.boot:
                 self._count(Count.REPLAYED)
-                self._later(0.0, old_peer, old)
+                self._deliver_later(0.0, old_peer, old)
         self._past.append((peer, frame))
 
-    def _drawn(self, order: Order) -> bool:
+    def _should_inject(self, order: Order) -> bool:
         share = self._cells[order]
         return share > 0 and self._rng.randrange(1000) < share
 
-    def _later(self, seconds: float, peer: PeerInfo, frame: Frame) -> None:
+    def _deliver_later(self, seconds: float, peer: PeerInfo, frame: Frame) -> None:
         asyncio.get_running_loop().call_later(seconds, self._receiver.on_frame, peer, frame)
 
-    def _hold(self, peer: PeerInfo, frame: Frame) -> None:
+    def _hold_back(self, peer: PeerInfo, frame: Frame) -> None:
         self._count(Count.HELD)
         self._held.append((peer, frame))
         if len(self._held) == 1:
@@ -131,33 +131,33 @@ class FaultyReceiver:
         if self._held:
             asyncio.get_running_loop().call_later(LOOK_S, self._release)
 
-    def answers(
+    def wrap_handler(
         self, answer: Callable[[RequestT], Awaitable[AnswerT]], caller: Callable[[RequestT], int]
     ) -> Callable[[RequestT], Awaitable[AnswerT]]:
         """Wrap the handler of a peer call, so that the call is delayed or hangs while the link to its caller is slow or
         cut.
         """
 
-        async def disturbed(request: RequestT) -> AnswerT:
+        async def answer_with_faults(request: RequestT) -> AnswerT:
             node = caller(request)
-            await self._heard(node)
+            await self._delay_call_from(node)
             response = await answer(request)
             await self._may_answer(node)
             return response
 
-        return disturbed
+        return answer_with_faults
 
     async def parts(
         self, node: int, parts: AsyncGenerator[peer_pb2.SnapshotPart, None]
     ) -> AsyncGenerator[peer_pb2.SnapshotPart, None]:
         """Yield the chunks of a snapshot that `node` fetches. Cutting the link stops the transfer for good."""
-        await self._heard(node)
+        await self._delay_call_from(node)
         async with aclosing(parts):
             async for part in parts:
                 await self._may_answer(node)
                 yield part
 
-    async def _heard(self, node: int) -> None:
+    async def _delay_call_from(self, node: int) -> None:
         """Apply the injected delay to a call from `node`. Never returns if a fault blocks calls from that node."""
         cells = self._cells
         if is_marked(cells, Order.DROP_FROM, node) or is_marked(cells, Order.HOLD_FROM, node):
@@ -197,8 +197,10 @@ def install(cells: SharedCounters, rng: random.Random) -> None:
         **options: Any,
     ) -> None:
         layer = layers[server] = FaultyReceiver(receiver, cells, rng)
-        forward = layer.answers(forward_handler, lambda request: request.from_node)
-        identify = layer.answers(identify_handler, lambda request: getattr(request, "from").node)  # a keyword in Python
+        forward = layer.wrap_handler(forward_handler, lambda request: request.from_node)
+        identify = layer.wrap_handler(
+            identify_handler, lambda request: getattr(request, "from").node
+        )  # a keyword in Python
         original(server, address, identity, cluster_id, layer, forward, identify, *rest, **options)
 
     async def around_fetch(

@@ -42,9 +42,9 @@ async def drain(workloads: Workloads) -> None:
     """Stop the workers once their queues and groups have no backlog, and then the consumers once they have received all
     records. The history shows whether they finished."""
     await _wait_while_shrinking(partial(workloads.total, WorkloadRunner.backlog))
-    await workloads.each(WorkloadRunner.stop_workers)
+    await workloads.run_in_each(WorkloadRunner.stop_workers)
     await _wait_while_shrinking(partial(workloads.total, WorkloadRunner.lag))
-    await workloads.each(WorkloadRunner.stop_consumers)
+    await workloads.run_in_each(WorkloadRunner.stop_consumers)
 
 
 async def _wait_while_shrinking(backlog: Callable[[], Awaitable[float]]) -> None:
@@ -81,14 +81,14 @@ async def read_out(arena: RunContext, workloads: Workloads) -> list[tuple[str, b
     Returns the problems found, each with a flag that is true if it was only a timeout.
     """
     amiss = [(answer, False) for answer in _broken_nodes(arena)]
-    if await _settled(arena) is None:
+    if await _wait_until_converged(arena) is None:
         amiss.append((f"replicas still differed, or had no leader, {QUIET_SECONDS:.0f} s after the load ended", True))
     if not await _write_metadata(arena):
         amiss.append((f"nodes still had different metadata {METADATA_SECONDS:.0f} s after the load ended", True))
     try:
         loads = workloads.topics()
         ends = {load.partition_name(end.partition): end for load in loads for end in await _read_log(arena, load)}
-        failures = [failure for failure in await workloads.each(WorkloadRunner.read_final_state) if failure]
+        failures = [failure for failure in await workloads.run_in_each(WorkloadRunner.read_final_state) if failure]
         amiss += [(answer, True) for answer in await _write_replicas(arena, loads[0].recorder, ends)]
         for load in loads:
             await _write_bounds(arena, load)
@@ -145,7 +145,7 @@ async def _read_below(arena: RunContext, load: Load, partition: int, start: int)
 
 def _broken_nodes(arena: RunContext) -> Iterator[str]:
     """Describe each node that exited unexpectedly or has a traceback in its log."""
-    for node in _expected(arena):
+    for node in _expected_nodes(arena):
         log = arena.processes.log_file(node).read_text(errors="replace")
         if arena.processes.pid(node) is None:
             yield f"node {node} exited unexpectedly; its last log line: {log.rstrip().rpartition(chr(10))[2][:300]}"
@@ -160,7 +160,9 @@ async def _write_replicas(arena: RunContext, recorder: Recorder, bounds: Mapping
     """
     silent = []
     # Use the state of one moment, because a slow node may still be fenced, which appends to the controller's log.
-    held = await _settled(arena) or {node: await arena.admin.cluster.list_replicas(node) for node in _expected(arena)}
+    held = await _wait_until_converged(arena) or {
+        node: await arena.admin.cluster.list_replicas(node) for node in _expected_nodes(arena)
+    }
     for node, replicas in held.items():
         for replica in replicas:
             given: dict[str, object] = {}
@@ -186,7 +188,7 @@ async def _write_metadata(arena: RunContext) -> bool:
     """Record every node's metadata once all nodes agree, or the wait has timed out."""
 
     async def is_same(is_last: bool) -> bool:
-        versions = {await arena.observer.write_metadata(node, is_last=is_last) for node in _expected(arena)}
+        versions = {await arena.observer.write_metadata(node, is_last=is_last) for node in _expected_nodes(arena)}
         return len(versions) == 1 and versions != {0}
 
     async def is_written() -> bool:
@@ -198,20 +200,20 @@ async def _write_metadata(arena: RunContext) -> bool:
 Held = dict[NodeId, Sequence[ReplicaDescription]]
 
 
-async def _settled(arena: RunContext) -> Held | None:
+async def _wait_until_converged(arena: RunContext) -> Held | None:
     """Wait until all replicas have identical logs and every partition has a leader. Returns each node's replicas, or
     None on timeout."""
     held: Held = {}
 
     async def is_settled() -> bool:
-        for node in _expected(arena):
+        for node in _expected_nodes(arena):
             held[node] = await arena.admin.cluster.list_replicas(node, timeout_ms=2_000)
-        return _equal(held)
+        return _are_replicas_equal(held)
 
     return held if await _wait(is_settled, QUIET_SECONDS) else None
 
 
-def _equal(held: Held) -> bool:
+def _are_replicas_equal(held: Held) -> bool:
     """Return whether the replicas of every Raft group have the same log index and checksum, and a leader."""
     chains: dict[str, set[tuple[int, bytes]]] = {}
     led: set[str] = set()
@@ -223,7 +225,7 @@ def _equal(held: Held) -> bool:
     return bool(chains) and led == set(chains) and all(len(ends) == 1 for ends in chains.values())
 
 
-def _expected(arena: RunContext) -> list[NodeId]:
+def _expected_nodes(arena: RunContext) -> list[NodeId]:
     return [node for node in arena.nodes if node not in arena.given_up]
 
 

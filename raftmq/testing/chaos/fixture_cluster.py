@@ -15,7 +15,7 @@ from raftmq.testing.chaos.cluster_setup import START_SECONDS, Settings, start_cl
 from raftmq.testing.chaos.experiment import Experiment
 from raftmq.testing.chaos.fault_schema import Cut, FaultPlan, Kill, Pause
 from raftmq.testing.chaos.fault_targets import Capabilities, NotAsPlanned, RunContext
-from raftmq.testing.chaos.faults.base import Fault, Layered
+from raftmq.testing.chaos.faults.base import Fault, InNodeFault
 from raftmq.testing.chaos.live_view import View
 from raftmq.testing.chaos.topology import Launch
 from raftmq.testing.chaos.verdict import HISTORY_FILE
@@ -125,11 +125,11 @@ class ScriptedCluster:
     def _inject(self, node: int, plan: FaultPlan) -> None:
         if node not in self.nodes:
             raise ValueError(f"there is no node {node}; the nodes are {', '.join(map(str, self.nodes))}")
-        fault = faults.kind(plan, self._arena.means)(plan, self._arena)
+        fault = faults.fault_class(plan, self._arena.means)(plan, self._arena)
         self._active.append(fault)
         self._thread.run(fault.inject())
         # The message layer has its proof only after the fault, when it has counted the messages that it dropped.
-        if not isinstance(fault, Layered) and not fault.proof.fired:
+        if not isinstance(fault, InNodeFault) and not fault.proof.fired:
             raise NotAsPlanned(f"'{fault.title}' had no measurable effect: {fault.proof.evidence}")
 
     async def _heal(self) -> None:
@@ -138,5 +138,5 @@ class ScriptedCluster:
             await self._active.pop().heal()
         await self._arena.processes.wait_ready(timeout=START_SECONDS)
         for fault in healed:
-            if isinstance(fault, Layered) and not fault.proof.fired:
+            if isinstance(fault, InNodeFault) and not fault.proof.fired:
                 raise NotAsPlanned(f"'{fault.title}' had no measurable effect: {fault.proof.evidence}")

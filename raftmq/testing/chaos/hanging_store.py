@@ -24,7 +24,7 @@ from raftmq.config.models import Limits, TieredStorage
 from raftmq.errors import LeaseExpired, RaftmqError
 from raftmq.settings import QueueSettings
 from raftmq.testing import seaweedfs
-from raftmq.testing.cluster_launcher import PORTS, Processes, addresses, configuration, free_ports, started
+from raftmq.testing.cluster_launcher import PORTS, Processes, addresses, configuration, free_ports, running_cluster
 
 TOPIC = "orders"
 QUEUE_GROUP = "shipping"
@@ -39,7 +39,7 @@ _POLL_S = 0.2
 
 
 @dataclass(slots=True)
-class History:
+class HangingStoreHistory:
     """What the clients observed. Records are numbered from 0."""
 
     acknowledged: list[int] = field(default_factory=list)
@@ -79,9 +79,9 @@ async def run(
     launch: Callable[[ClusterConfig], Processes],
     note: Callable[[str], None],
     ports: range = PORTS,
-) -> History:
+) -> HangingStoreHistory:
     """Run the experiment in `folder`, and report each step through `note`. Raises TimeoutError."""
-    history = History()
+    history = HangingStoreHistory()
     tiered = TieredStorage(
         url=f"s3://{seaweedfs.BUCKET}/tiered", segment_bytes=SEGMENT_BYTES, request_timeout_ms=10_000
     )
@@ -91,13 +91,17 @@ async def run(
     ):
         config = configuration("tiered", folder, within=ports)
         config = config.model_copy(update={"tiered_storage": tiered, "limits": Limits(tail_cache_bytes=SEGMENT_BYTES)})
-        async with asyncio.timeout(LIMIT_S), started(launch(config)) as cluster, connect(addresses(cluster)) as client:
+        async with (
+            asyncio.timeout(LIMIT_S),
+            running_cluster(launch(config)) as cluster,
+            connect(addresses(cluster)) as client,
+        ):
             await client.admin.create_topic(TOPIC, partitions=1, tiered=True, local_retention_bytes=SEGMENT_BYTES)
             await client.queues.set_group(TOPIC, QUEUE_GROUP, QueueSettings(start="earliest", deliveries_max=1))
             async with asyncio.TaskGroup() as tasks:
                 stop = asyncio.Event()
                 producing = tasks.create_task(_produce(client, history, stop))
-                await _until_uploaded(client, BACKLOG_BYTES)
+                await _wait_until_uploaded(client, BACKLOG_BYTES)
                 before, (bounds,) = len(history.acknowledged), await client.list_offsets(TOPIC)
                 os.kill(store.pid, signal.SIGSTOP)
                 note(f"the store hangs for {HANG_S:g} s")
@@ -114,7 +118,7 @@ async def run(
                     await asyncio.sleep(_POLL_S)
                 history.dead_letters = counts.parked
                 working.cancel()
-            await _until_uploaded(client, len(history.acknowledged) * RECORD_BYTES - 4 * SEGMENT_BYTES)
+            await _wait_until_uploaded(client, len(history.acknowledged) * RECORD_BYTES - 4 * SEGMENT_BYTES)
             leader = (await client.admin.describe_topic(TOPIC)).partitions[0].leader
             await cluster.kill(next(node for node in cluster.nodes if node == leader))
             note("uploads have caught up: killed the leader")
@@ -122,12 +126,12 @@ async def run(
     return history
 
 
-async def _until_uploaded(client: Client, size: int) -> None:
+async def _wait_until_uploaded(client: Client, size: int) -> None:
     while (topic_size := await client.monitoring.topic_size(TOPIC)) is None or topic_size.remote_bytes < size:  # noqa: ASYNC110
         await asyncio.sleep(_POLL_S)
 
 
-async def _produce(client: Client, history: History, stop: asyncio.Event) -> None:
+async def _produce(client: Client, history: HangingStoreHistory, stop: asyncio.Event) -> None:
     async with client.producer(TOPIC) as producer:
         for number in count():
             try:
@@ -140,7 +144,7 @@ async def _produce(client: Client, history: History, stop: asyncio.Event) -> Non
             await asyncio.sleep(0.01)
 
 
-async def _work(client: Client, history: History) -> None:
+async def _work(client: Client, history: HangingStoreHistory) -> None:
     async with client.queue(TOPIC, QUEUE_GROUP, lease_ms=LEASE_MS, prefetch=10) as worker:
         async for message in worker:
             history.deliveries.append((int(message.value or b""), message.attempt))

@@ -42,7 +42,7 @@ class View:
             self.console.print(at + text, markup=False, highlight=False, soft_wrap=True)
 
     @contextmanager
-    def shown(self) -> Iterator[None]:
+    def show_live(self) -> Iterator[None]:
         if not self.console.is_terminal:
             yield
             return
@@ -65,12 +65,14 @@ class View:
             )
         if self.observer is not None:
             leaders = sorted(self.observer.leaders().items())
-            grid.add_row("leaders", "   ".join(f"{_shown(name)}: {node}" for name, (_, node) in leaders) or "none")
+            grid.add_row(
+                "leaders", "   ".join(f"{_partition_label(name)}: {node}" for name, (_, node) in leaders) or "none"
+            )
             down = [str(node) for node, answers in self.observer.answering.items() if not answers]
             grid.add_row("silent", Text(", ".join(down) or "none", style="yellow" if down else ""))
         recent = Text("\n".join(self.events[-EVENTS_SHOWN:]), style="dim")
         return Group(Text(self.title, style="bold"), grid, recent)
 
 
-def _shown(partition: str) -> str:
+def _partition_label(partition: str) -> str:
     return "controller" if partition == "/0" else partition

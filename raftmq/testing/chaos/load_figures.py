@@ -34,7 +34,7 @@ class WorkloadFigures(NamedTuple):
     """The highest share of a core that a producer used during a measurement."""
 
 
-def of_workloads(history: History) -> dict[str, WorkloadFigures]:
+def workload_figures(history: History) -> dict[str, WorkloadFigures]:
     return {name: _figures(history, processes.values()) for name, processes in sorted(history.throughput.items())}
 
 

@@ -21,14 +21,14 @@ from pathlib import Path
 
 from raftmq.client import Client, connect
 from raftmq.config import ClusterConfig
-from raftmq.config.certificates import closed
+from raftmq.config.certificates import secured_config
 from raftmq.config.models import ADMIN_FILE
 from raftmq.errors import RaftmqError
 from raftmq.mirror.destination import Destination
 from raftmq.testing.chaos import failover_routing
 from raftmq.testing.chaos.proxies import Proxies, Toxic
 from raftmq.testing.clients.producer import Abort
-from raftmq.testing.cluster_launcher import HOST, Processes, entry, free_ports, started, with_nodes
+from raftmq.testing.cluster_launcher import HOST, Processes, entry, free_ports, running_cluster, with_nodes
 
 TOPIC = "orders"
 CONSUMER_GROUP = "billing"
@@ -47,7 +47,7 @@ Place = tuple[int, int]
 
 
 @dataclass(slots=True)
-class History:
+class FailoverHistory:
     """The records that the clients observed before and after the failover. Every record has a unique value."""
 
     round_trip_ms: float = 0.0
@@ -96,14 +96,14 @@ class History:
 
 async def run(
     folder: Path, python: str, launch: Callable[[ClusterConfig], Processes], note: Callable[[str], None]
-) -> History:
+) -> FailoverHistory:
     """Run the failover experiment in `folder`, and report each step through the callback `note`. Raises TimeoutError if
     it does not finish in time."""
-    history = History()
+    history = FailoverHistory()
     async with asyncio.timeout(LIMIT_S), AsyncExitStack() as stack:
         far_ports = free_ports(3)
-        source = await stack.enter_async_context(started(_cluster(launch, folder, "source", far_ports)))
-        standby = await stack.enter_async_context(started(_cluster(launch, folder, "destination", [None] * 3)))
+        source = await stack.enter_async_context(running_cluster(_cluster(launch, folder, "source", far_ports)))
+        standby = await stack.enter_async_context(running_cluster(_cluster(launch, folder, "destination", [None] * 3)))
         direct = dict(zip(far_ports, _ports(source), strict=True))
         proxies = await Proxies.start({str(far): (far, near) for far, near in direct.items()}, folder / "toxiproxy.log")
         stack.push_async_callback(proxies.stop)
@@ -159,7 +159,7 @@ def _cluster(
     for number, port in enumerate(advertised, 1):
         client, peer, http = free_ports(3)
         nodes.append(entry(number, folder / name, (client, peer, http), advertised_client_port=port))
-    return launch(closed(with_nodes(name, tuple(nodes)), folder / name))
+    return launch(secured_config(with_nodes(name, tuple(nodes)), folder / name))
 
 
 def _certificate(cluster: Processes) -> Path:
@@ -234,7 +234,7 @@ async def _until_more_copied(client: Client) -> None:
 # -- the applications ------------------------------------------------------------------------------------------------
 
 
-async def _produce(client: Client, history: History) -> None:
+async def _produce(client: Client, history: FailoverHistory) -> None:
     """Write transactions, and abort every third."""
     for number in count():
         values = [b"%d.%d" % (number, position) for position in range(10)]
@@ -249,13 +249,13 @@ async def _produce(client: Client, history: History) -> None:
             history.committed.update(values)
 
 
-async def _consume(client: Client, history: History) -> None:
+async def _consume(client: Client, history: FailoverHistory) -> None:
     async with client.consumer(TOPIC, group=CONSUMER_GROUP, start="earliest", commit_interval_ms=200) as consumer:
         async for record in consumer:
             history.consumed[record.partition, record.offset] = record.value or b""
 
 
-async def _work(client: Client, history: History) -> None:
+async def _work(client: Client, history: FailoverHistory) -> None:
     async with client.queue(TOPIC, QUEUE_GROUP, lease_ms=2_000) as worker:
         async for message in worker:
             history.worked.add((message.partition, message.offset))
@@ -263,7 +263,7 @@ async def _work(client: Client, history: History) -> None:
                 await message.ack()
 
 
-async def _resume(client: Client, history: History) -> None:
+async def _resume(client: Client, history: FailoverHistory) -> None:
     """Resume work on the mirrored topic after failover: read it, write a final record to each partition, and run the
     consumer group and the work queue until they have processed those records.
     """

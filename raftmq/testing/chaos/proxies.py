@@ -129,7 +129,7 @@ class Proxies:
         proxies = cls(process, {name: listen for name, (listen, _) in routes.items()}, port)
         try:
             api = proxies._select_server()
-            await _answering(process, port, log)
+            await _wait_until_listening(process, port, log)
             proxies.version = version_of(await asyncio.to_thread(api.version) or b"")
             inner = dict(routes)
             spare = free_ports(2 * len(keep_ports))
@@ -149,16 +149,16 @@ class Proxies:
 
     async def add(self, toxics: Sequence[Toxic]) -> None:
         """Add all toxics within milliseconds of each other. None of them may exist already."""
-        await self._each(toxics, self._add)
+        await self._apply_to_each(toxics, self._add)
 
     async def remove(self, toxics: Sequence[Toxic]) -> None:
         """Remove toxics and deliver the data that they held. Toxics that no longer exist are skipped.
 
         The server waits 5 s for each connection that died while its data was held.
         """
-        await self._each(toxics, self._remove)
+        await self._apply_to_each(toxics, self._remove)
 
-    async def present(self, proxy: str) -> dict[str, Any]:
+    async def active_toxics(self, proxy: str) -> dict[str, Any]:
         """Return the toxics of a proxy, as toxiproxy-server reports them."""
         self._select_server()
         toxics = await asyncio.to_thread(self._proxies[proxy].toxics)
@@ -184,7 +184,7 @@ class Proxies:
         api.update_api_consumer(HOST, self._port)
         return api
 
-    async def _each(self, toxics: Sequence[Toxic], change: Callable[[Toxic], None]) -> None:
+    async def _apply_to_each(self, toxics: Sequence[Toxic], change: Callable[[Toxic], None]) -> None:
         """Apply `change` to the toxics, concurrently across proxies and sequentially within each proxy."""
         self._select_server()
         by_proxy: dict[str, list[Toxic]] = {}
@@ -257,7 +257,7 @@ def version_of(answer: bytes) -> str:
         return text
 
 
-async def _answering(process: subprocess.Popen[bytes], port: int, log: Path) -> None:
+async def _wait_until_listening(process: subprocess.Popen[bytes], port: int, log: Path) -> None:
     deadline = asyncio.get_running_loop().time() + START_SECONDS
     while True:
         try:

@@ -100,7 +100,7 @@ class Roles:
             recorder.write("term", node=node, group=group, term=term)
         self._unrecorded.clear()
 
-    def now(self, partition: str) -> Leadership:
+    def current_leadership(self, partition: str) -> Leadership:
         """Return the current leadership of a partition, which is named as in ``orders/0``."""
         self._read(self._logs)
         group = self._observer.groups.get(partition)

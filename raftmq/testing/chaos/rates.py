@@ -19,7 +19,7 @@ def multiple_of(rate: str) -> float:
     return float(match[1] or 1) if match else 0.0
 
 
-def _checked(rate: object) -> int | str:
+def _validate_rate(rate: object) -> int | str:
     if isinstance(rate, str) and MULTIPLE_MIN <= multiple_of(rate) <= MULTIPLE_MAX:
         return rate
     if type(rate) is int and 1 <= rate <= RATE_MAX:
@@ -31,4 +31,4 @@ def _checked(rate: object) -> int | str:
 
 
 _SCHEMA = {"anyOf": [{"type": "integer", "minimum": 1, "maximum": RATE_MAX}, {"type": "string", "pattern": _MULTIPLE}]}
-Rate = Annotated[int | str, PlainValidator(_checked), WithJsonSchema(_SCHEMA)]
+Rate = Annotated[int | str, PlainValidator(_validate_rate), WithJsonSchema(_SCHEMA)]

@@ -48,7 +48,7 @@ _BOUNDS_OF_WRITES = "leader_s", "acknowledged_s", "latency_s", "unavailable_s_ma
 _NEEDED_BOUNDS = {"availability": ("unavailable_s_max", "unavailable_s_min"), "elections": ("elections_max",)}
 
 
-def why_pointless(experiment: Experiment) -> list[str]:
+def reasons_cannot_pass(experiment: Experiment) -> list[str]:
     """Return the reasons, known from the file alone, why a run could not pass."""
     reasons = [
         f"the property {name} needs {needed}; add that, or list only other properties in 'checks' and 'also'"

@@ -39,7 +39,7 @@ from raftmq.testing.chaos.faults.base import NotAsPlanned
 from raftmq.testing.chaos.workload_processes import Workloads
 from raftmq.testing.chaos.workloads import bulk
 from raftmq.testing.chaos.workloads.shared_state import Load
-from raftmq.testing.cluster_launcher import Processes, addresses, configuration, free_ports, started
+from raftmq.testing.cluster_launcher import Processes, addresses, configuration, free_ports, running_cluster
 from raftmq.testing.history.history import RESTORED, SOURCE, STANDBY
 
 DATA_FOLDERS = ("store/data", f"{STANDBY}/n1", f"{RESTORED}/n1")
@@ -69,7 +69,7 @@ def open_bucket(folder: Path, stack: AsyncExitStack) -> str:
 
 
 class StorageFeatures:
-    """The steps are `prepare`, `fill`, `upgraded` and `finish`. `close` stops whatever they have started."""
+    """The steps are `prepare`, `fill`, `on_upgraded` and `finish`. `close` stops whatever they have started."""
 
     def __init__(
         self,
@@ -154,7 +154,7 @@ class StorageFeatures:
         if not self.joins_late:
             await self._join()
             try:
-                await asyncio.wait_for(self._copied(), FINISH_S + sum(sizes) / FINISH_BYTES_PER_S)
+                await asyncio.wait_for(self._wait_for_uploads(), FINISH_S + sum(sizes) / FINISH_BYTES_PER_S)
             except TimeoutError:
                 raise NotAsPlanned("the first backup or the upload of the fill did not finish in time") from None
 
@@ -166,7 +166,7 @@ class StorageFeatures:
         document["limits"] = {"checkpoint_bytes": CHECKPOINT_BYTES} | document.get("limits", {})
         file.write_text(yaml.safe_dump(document))
 
-    async def upgraded(self) -> None:
+    async def on_upgraded(self) -> None:
         """Continue after the upgrade that has raised the cluster version."""
         if self.joins_late:
             await self._join()
@@ -180,7 +180,7 @@ class StorageFeatures:
             await self._arena.admin.admin.alter_topic(
                 topic, tiered=True, local_retention_bytes=size, timeout_ms=_TIMEOUT_MS
             )
-        standby = await self._running.enter_async_context(started(self._new_cluster(STANDBY)))
+        standby = await self._running.enter_async_context(running_cluster(self._new_cluster(STANDBY)))
         source = addresses(self._arena.processes)
         every = f"{self._plan.backup_interval_s}s"
         # A second chain begins during the run, and the first one expires. At half the duration, a third full backup
@@ -224,15 +224,15 @@ class StorageFeatures:
             await asyncio.sleep(_POLL_S)
         await self._copying.aclose()
         await asyncio.gather(*map(self._arena.processes.kill, self._arena.nodes))
-        await self._take_over(standby)
+        await self._promote_copy(standby)
         self._note("restore a new cluster from the bucket")
         restored = self._new_cluster(RESTORED, self._tiered)
         places = "--config", str(self._folder / RESTORED / CONFIG_FILE), "--scratch", str(self._folder)
         await self._backups.run("restore", self._backup_url, *places)
-        async with started(restored):
-            await self._take_over(restored)
+        async with running_cluster(restored):
+            await self._promote_copy(restored)
 
-    async def _take_over(self, cluster: Processes) -> None:
+    async def _promote_copy(self, cluster: Processes) -> None:
         """Record what a copy holds, and write to it. Raises RaftmqError if it is still read-only."""
         async with connect(addresses(cluster)) as client:
             await record_contents(client, cluster.config.cluster, self._topics, self._load.recorder)
@@ -248,24 +248,26 @@ class StorageFeatures:
         return self._settings.launch(config, config_file=folder / CONFIG_FILE, python=self._settings.python)
 
     async def _keep_running(self, commands: Commands, *arguments: str) -> None:
-        output = await self._copying.enter_async_context(commands.running(*arguments))
-        await self._copying.enter_async_context(_in_background(asyncio.create_task(self._follow(arguments[0], output))))
+        output = await self._copying.enter_async_context(commands.run_in_background(*arguments))
+        await self._copying.enter_async_context(
+            _in_background(asyncio.create_task(self._watch_output(arguments[0], output)))
+        )
 
-    async def _follow(self, command: str, output: asyncio.StreamReader) -> None:
+    async def _watch_output(self, command: str, output: asyncio.StreamReader) -> None:
         """Count the restore points, and report a command that exits, which only the mirror may, once it is promoted."""
         while await output.readline():
             self._restore_points += command == "backup"
         if command == "backup" or not self._load.stopping.is_set():
             self._load.recorder.write("amiss", message=f"'raftmq {command}' exited unexpectedly: see {command}.log")
 
-    async def _copied(self) -> None:
+    async def _wait_for_uploads(self) -> None:
         """Wait for a restore point, and for the upload of the fill."""
         older_half = len(self._arena.nodes) * self._bulk.retention_bytes / 2
         while not self._restore_points or await self._remote_bytes(bulk.TOPIC) < UPLOADED * older_half:  # noqa: ASYNC110
             await asyncio.sleep(_POLL_S)
 
     async def _mark_steady(self) -> None:
-        await self._copied()
+        await self._wait_for_uploads()
         self._load.recorder.write("steady")
         self._note("the retained data is steady")
         self.steady.set()

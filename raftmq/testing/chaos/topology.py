@@ -11,7 +11,7 @@ from typing import Protocol
 from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.ids import NodeId
 from raftmq.config import Address, ClusterConfig, Defaults, Timeouts
-from raftmq.config.certificates import closed
+from raftmq.config.certificates import secured_config
 from raftmq.config.default_paths import OVERRIDE_PREFIX
 from raftmq.config.models import ADMIN_FILE
 from raftmq.core.raft.membership import majority
@@ -162,7 +162,7 @@ def build(
     limits = plan.limits.model_copy(update={"snapshot_bytes_per_s": speed})
     timeouts = Timeouts(**{name: getattr(plan, name) for name in TIMEOUTS})
     config = ClusterConfig(cluster="chaos", nodes=nodes, defaults=defaults, limits=limits, timeouts=timeouts)
-    return Topology(closed(config, directory) if plan.tls else config, routes)
+    return Topology(secured_config(config, directory) if plan.tls else config, routes)
 
 
 # -- starting nodes ----------------------------------------------------------------------------------------------------

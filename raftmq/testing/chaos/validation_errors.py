@@ -28,7 +28,7 @@ def problems_of(error: ValidationError, root: type[BaseModel], variants: Variant
     return [
         line
         for location, (section, details) in by_key.items()
-        for line in explain(_reworded(location, section, details, variants), root)
+        for line in explain(_merge_errors(location, section, details, variants), root)
     ]
 
 
@@ -49,7 +49,9 @@ def _resolve(location: Location, root: type[BaseModel], variants: Variants) -> t
     return tuple(steps), section
 
 
-def _reworded(location: Location, section: Any, details: Sequence[ErrorDetails], variants: Variants) -> ErrorDetails:
+def _merge_errors(
+    location: Location, section: Any, details: Sequence[ErrorDetails], variants: Variants
+) -> ErrorDetails:
     """Merge the validation errors of one key into one. Pydantic reports one error for each type in a union."""
     detail = next((detail for detail in details if detail["type"] != "literal_error"), details[0])
     given = detail["input"]

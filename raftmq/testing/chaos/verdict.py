@@ -114,7 +114,7 @@ def judge(experiment: Experiment, events: History, faults: Sequence[dict[str, An
     bounds = _bounds(experiment, events, faults)
     if warnings := _warn_of_stalls(experiment, events, faults):
         figures["warnings"] = warnings
-    promised = properties.promised(bounds)
+    promised = properties.bounded_properties(bounds)
     named = {*experiment.properties, *promised}
     judged = []
     empty = []
@@ -133,8 +133,8 @@ def judge(experiment: Experiment, events: History, faults: Sequence[dict[str, An
     broken = [f"{property_.name}: {property_.evidence[0]}" for property_ in judged if property_.violations]
     broken += wrong
     (empty if _is_strained(events) else broken).extend(events.late)
-    empty += _shows_nothing(experiment, judged, figures, faults)
-    empty += run_validity.missed_rates(load_figures.of_workloads(events), experiment.minimum)
+    empty += _no_evidence_reasons(experiment, judged, figures, faults)
+    empty += run_validity.missed_rates(load_figures.workload_figures(events), experiment.minimum)
     empty += run_validity.missed_schedule(faults)
     if broken:
         level = Level.FAIL
@@ -209,7 +209,7 @@ def judge_folder(folder: Path) -> tuple[Verdict, History]:
     return judge(experiment, events, faults), events
 
 
-def _shows_nothing(
+def _no_evidence_reasons(
     experiment: Experiment, judged: Sequence[PropertyResult], figures: dict[str, Any], faults: Sequence[dict[str, Any]]
 ) -> list[str]:
     reasons = [
@@ -285,7 +285,7 @@ def _figures(events: History, faults: Sequence[dict[str, Any]]) -> dict[str, Any
         **service(events),
         "waits": list_longest_waits(events),
     }
-    if workloads := load_figures.of_workloads(events):
+    if workloads := load_figures.workload_figures(events):
         figures["rates"] = {name: _rate_figures(workload) for name, workload in workloads.items()}
     if events.storage:
         figures["storage"] = events.storage | {"bulk_records": len(events.bulk.times)}
@@ -347,7 +347,7 @@ def service(events: History) -> dict[str, Any]:
     whole = [outage.seconds for outages in availability.outages(events).values() for outage in outages]
     held = [
         sum(finding.terms for finding in partition_elections)
-        for partition_elections in elections.in_faults(events).values()
+        for partition_elections in elections.elections_during_faults(events).values()
     ]
     return {
         "unavailable_in_faults_s": round(max(unavailable), 1) if unavailable else None,
@@ -384,7 +384,7 @@ def application_figures(events: History) -> dict[str, Any]:
         resumed = [(healed, application.resumed_at(samples, healed)) for _, healed in events.fault_spans]
         delays = [None if time is None else round((time - healed) / 1e6, 1) for healed, time in resumed]
         counts = {name: value for name, value in samples[-1]._asdict().items() if name != "time"}
-        counts["processed"] = samples[-1].processed
+        counts["processed"] = samples[-1].processed_count
         unobserved = [application.unobserved_s(samples, healed, time) for healed, time in resumed if time is not None]
         counts["unobserved_s"] = round(max(unobserved, default=0.0), 1)
         figures[source] = counts | {"resumed_after_s": delays, "takeover": application.takeover(events, source)}

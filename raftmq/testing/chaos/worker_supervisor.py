@@ -18,7 +18,7 @@ from pydantic import BaseModel
 from raftmq.testing.chaos.experiment import WorkloadPlan
 from raftmq.testing.chaos.topology import Topology, link
 from raftmq.testing.history.history import FAR
-from raftmq.testing.history.jsonl_recorder import beside
+from raftmq.testing.history.jsonl_recorder import worker_history_path
 
 MODULE = "raftmq.testing.chaos.workloads.worker_process"
 STOP = b"stop\n"
@@ -76,7 +76,10 @@ class Worker:
             while True:
                 await self._may_live.wait()
                 life += 1
-                overrides = {"history": beside(self._history, f"{self.name}.{life}"), "first": next(first_values)}
+                overrides = {
+                    "history": worker_history_path(self._history, f"{self.name}.{life}"),
+                    "first": next(first_values),
+                }
                 process = await self._start(task.model_copy(update=overrides))
                 stopper = asyncio.create_task(_stop_process(process, stopping))
                 try:
@@ -167,7 +170,7 @@ class WorkerProcesses:
         """Wait until these workers have started, which takes seconds on a busy machine. Raises TimeoutError
         otherwise."""
         async with asyncio.timeout(BEGIN_SECONDS):
-            first = [beside(self.history, f"{name}.1") for name in names]
+            first = [worker_history_path(self.history, f"{name}.1") for name in names]
             while not all(history.exists() for history in first):  # noqa: ASYNC110  there is no event for it
                 await asyncio.sleep(0.1)
 

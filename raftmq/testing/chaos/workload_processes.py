@@ -22,7 +22,7 @@ from raftmq.testing.chaos.worker_supervisor import first_values
 from raftmq.testing.chaos.workloads.measured_rate import MeasuredRate
 from raftmq.testing.chaos.workloads.runner import WorkloadRunner
 from raftmq.testing.chaos.workloads.shared_state import Load
-from raftmq.testing.history.jsonl_recorder import Recorder, beside
+from raftmq.testing.history.jsonl_recorder import Recorder, worker_history_path
 from raftmq.testing.load.processes import OutcomeT, Signals, Worker
 
 T = TypeVar("T")
@@ -48,7 +48,7 @@ class _Clients:
         os.setsid()  # Linux may share the CPUs by session, and the load must not use up the share of the faults
         if endpoints := self.settings["sqs_endpoints"]:
             workloads.sqs.prepare(endpoints)
-        with Recorder.of_worker(self.history, self.began_ns, self.first, may_be_killed=False) as recorder:
+        with Recorder.for_worker(self.history, self.began_ns, self.first, may_be_killed=False) as recorder:
             runner = WorkloadRunner(Load(recorder=recorder, **self.settings), self.name, self.process, self.rate)
             await signals.serve(runner)
             await runner.close()
@@ -75,7 +75,7 @@ class Workloads:
         load = self._load
         shared = ("bootstrap", "topic", "partitions", "tls", "kafka_bootstrap", "amqp_addresses")
         settings = {field: getattr(load, field) for field in shared} | {"sqs_endpoints": ()} | overrides
-        history = beside(self._history, f"load-{len(self._processes) + 1}")
+        history = worker_history_path(self._history, f"load-{len(self._processes) + 1}")
         clients = _Clients(settings, history, load.recorder.began_ns, next(first_values), name, process, rate)
         # The first process waits for the imports.
         self._processes.append((await asyncio.to_thread(LoadProcess, clients), start))
@@ -108,15 +108,15 @@ class Workloads:
         else:
             await self.add(name, planned_rate(plan), start, **overrides)
 
-    async def each(self, phase: Callable[[WorkloadRunner], Awaitable[T]]) -> list[T]:
+    async def run_in_each(self, phase: Callable[[WorkloadRunner], Awaitable[T]]) -> list[T]:
         """Run a method of ``WorkloadRunner`` in all processes at once, and return the results."""
         return await asyncio.gather(phase(self._own), *(process.call(phase) for process, _ in self._processes))
 
     async def total(self, phase: Callable[[WorkloadRunner], Awaitable[float]]) -> float:
-        return sum(await self.each(phase))
+        return sum(await self.run_in_each(phase))
 
     async def counts(self) -> Counter[str]:
-        return sum(await self.each(WorkloadRunner.counts), Counter())
+        return sum(await self.run_in_each(WorkloadRunner.counts), Counter())
 
     def topics(self) -> list[Load]:
         """Return the main process's load, and a copy of it for each separate topic."""

@@ -42,7 +42,7 @@ class RecordedCalls(CoordinatorCalls, ABC):
         self._consumer._commits._calls = self
 
     @abstractmethod
-    def recording(self, commit: OffsetCommit) -> AbstractContextManager[None]:
+    def record_commit(self, commit: OffsetCommit) -> AbstractContextManager[None]:
         """Record a commit on entry, and its response or error on exit."""
 
     async def call(self, method: AnyMethod, request: Any, **options: Any) -> Any:
@@ -51,7 +51,7 @@ class RecordedCalls(CoordinatorCalls, ABC):
         offsets = {(entry.topic, entry.partition): entry.offset for entry in request.offsets}
         starts = (self._consumer._taking.keys() - self._consumer._commits.committed.keys()) & offsets.keys()
         commit = OffsetCommit(request.member_id, request.member_epoch, offsets, starts)
-        with self.recording(commit):
+        with self.record_commit(commit):
             response = await super().call(method, request, **options)
             commit.refused = {(refusal.topic, refusal.partition): refusal.error.reason for refusal in response.refused}
             commit.is_doubtful = options["doubt"].is_there

@@ -42,7 +42,7 @@ Output = Sequence[Sequence[str]]
 """The words of each line that a process has printed."""
 
 
-class Stored(NamedTuple):
+class StoredValue(NamedTuple):
     value: str
     partition: int
     offset: int
@@ -98,7 +98,9 @@ def read_outputs(directory: Path) -> dict[str, Output]:
 
 async def check(client: Client, outputs: Mapping[str, Output], experiment: str) -> list[str]:
     async with client.consumer(TOPIC, start="earliest", until="high_watermark") as consumer:
-        log = [Stored((record.value or b"").decode(), record.partition, record.offset) async for record in consumer]
+        log = [
+            StoredValue((record.value or b"").decode(), record.partition, record.offset) async for record in consumer
+        ]
     members = (await client.groups.describe(CONSUMER_GROUP)).members
     problems = list(violations(log, outputs, experiment))
     problems += [f"member {member.member_id} did not leave its group" for member in members]
@@ -108,13 +110,13 @@ async def check(client: Client, outputs: Mapping[str, Output], experiment: str) 
     return problems
 
 
-def violations(log: Sequence[Stored], outputs: Mapping[str, Output], experiment: str = "") -> Iterator[str]:
+def violations(log: Sequence[StoredValue], outputs: Mapping[str, Output], experiment: str = "") -> Iterator[str]:
     """Yield what is wrong. `log` is in the order of offsets, and `outputs` has names such as ``work.1``."""
     for name, output in outputs.items():
         if not output or output[-1][:1] != ["done"]:
             yield f"{name} did not print 'done' after SIGTERM"
-    yield from _of_producer(log, outputs["produce.1"])
-    yield from _of_placement(log, GROWN_PARTITIONS if experiment == ADDED_PARTITIONS else PARTITIONS)
+    yield from _producer_violations(log, outputs["produce.1"])
+    yield from _placement_violations(log, GROWN_PARTITIONS if experiment == ADDED_PARTITIONS else PARTITIONS)
     for role in ("work", "consume"):
         handled = {name: _values(output, "handled") for name, output in outputs.items() if name.startswith(role)}
         counts = Counter(value for values in handled.values() for value in values)
@@ -124,14 +126,14 @@ def violations(log: Sequence[Stored], outputs: Mapping[str, Output], experiment:
         if counts[SLOW] > 1 and not may_repeat:
             yield f"'{role}' handled the slow record {counts[SLOW]} times, so a handler outlasted its lease or session"
         for name, values in handled.items() if role == "consume" else ():
-            yield from _of_order(log, name, values)
+            yield from _order_violations(log, name, values)
 
 
 def _values(output: Output, word: str) -> list[str]:
     return [words[1] for words in output if len(words) > 1 and words[0] == word]
 
 
-def _of_producer(log: Sequence[Stored], output: Output) -> Iterator[str]:
+def _producer_violations(log: Sequence[StoredValue], output: Output) -> Iterator[str]:
     yield from (f"record {' '.join(words[1:])}: the producer gave up" for words in output if words[:1] == ["failed"])
     numbered = [record for record in log if record.value.isdecimal()]
     copies = Counter(record.value for record in numbered)
@@ -152,7 +154,7 @@ def _of_producer(log: Sequence[Stored], output: Output) -> Iterator[str]:
         )
 
 
-def _of_placement(log: Sequence[Stored], partitions: int) -> Iterator[str]:
+def _placement_violations(log: Sequence[StoredValue], partitions: int) -> Iterator[str]:
     """If the topic has grown to `partitions`, each key's last record must follow that, and the earlier ones may."""
     places = {int(record.value): record.partition for record in log if record.value.isdecimal()}
     last = max(places, default=0)
@@ -162,10 +164,10 @@ def _of_placement(log: Sequence[Stored], partitions: int) -> Iterator[str]:
             yield f"record {number} is in partition {partition}, which its key does not map to"
 
 
-def _of_order(log: Sequence[Stored], name: str, values: Sequence[str]) -> Iterator[str]:
+def _order_violations(log: Sequence[StoredValue], name: str, values: Sequence[str]) -> Iterator[str]:
     """A member may go back to repeat records, but never meets a record for the first time after a later one."""
     places = {record.value: record for record in log}
-    furthest: dict[int, Stored] = {}
+    furthest: dict[int, StoredValue] = {}
     for record in (places[value] for value in dict.fromkeys(values) if value in places):
         if record.offset < furthest.setdefault(record.partition, record).offset:
             yield f"{name} handled record {record.value} after record {furthest[record.partition].value}"

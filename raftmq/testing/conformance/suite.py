@@ -17,7 +17,7 @@ from raftmq.testing.chaos.report import page
 from raftmq.testing.chaos.verdict import REPORT_FILE, VERDICT_FILE, Level, Verdict
 from raftmq.testing.conformance import referee
 from raftmq.testing.history.history import History
-from raftmq.testing.history.properties.check_result import Findings, seconds
+from raftmq.testing.history.properties.check_result import Findings, format_seconds
 from raftmq.testing.history.properties.recovery_limits import judge_time
 
 EXPERIMENTS = {file.stem: file for file in sorted(Path(__file__).with_name("experiments").glob("*.yml"))}
@@ -80,10 +80,14 @@ def check_failover(history: History) -> Findings:
         for source, samples in history.progress.items() if healed > due + 1_000_000 else ():
             findings.examined += 1
             # The first seconds do not count, because the messages that were already on their way are processed then.
-            counts = [sample.processed for sample in samples if (injected + due) / 2 <= sample.time <= healed]
+            counts = [sample.processed_count for sample in samples if (injected + due) / 2 <= sample.time <= healed]
             if len(counts) < 2:
-                findings.unclear.append(f"{source} could not be observed during the fault at {seconds(injected)}")
+                findings.unclear.append(
+                    f"{source} could not be observed during the fault at {format_seconds(injected)}"
+                )
             elif counts[-1] == counts[0]:
-                violation = f"failover: {source} made no progress until the fault at {seconds(injected)} was healed"
+                violation = (
+                    f"failover: {source} made no progress until the fault at {format_seconds(injected)} was healed"
+                )
                 judge_time(history, findings, violation, injected, healed, FAILOVER_S)
     return findings

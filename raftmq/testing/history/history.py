@@ -40,7 +40,7 @@ class Numbers:
     def __len__(self) -> int:
         return len(self.names)
 
-    def of(self, name: str) -> int:
+    def number_for(self, name: str) -> int:
         number = self._numbers.get(name)
         if number is None:
             number = self._numbers[name] = len(self.names)
@@ -316,7 +316,7 @@ class Ownership(NamedTuple):
     partition: str
 
 
-class Given(NamedTuple):
+class OffsetSpan(NamedTuple):
     """A range of offsets that a consumer group member received or processed."""
 
     time: int
@@ -363,8 +363,8 @@ class Group:
 
     name: str
     owned: list[Ownership] = field(default_factory=list)
-    given: list[Given] = field(default_factory=list)
-    processed: list[Given] = field(default_factory=list)
+    given: list[OffsetSpan] = field(default_factory=list)
+    processed: list[OffsetSpan] = field(default_factory=list)
     commits: list[Commit] = field(default_factory=list)
     reads: list[Read] = field(default_factory=list)
     at_most_once: bool = False
@@ -463,7 +463,7 @@ class Settlement:
         return self.partition, self.offset, self.lease
 
 
-class Left(NamedTuple):
+class LeftoverMessage(NamedTuple):
     """A queue message that is unfinished at the end of the run, or that finished without an acknowledgement."""
 
     partition: str
@@ -484,7 +484,7 @@ class Queue:
     ordered: bool
     deliveries: list[Delivery] = field(default_factory=list)
     settlements: list[Settlement] = field(default_factory=list)
-    left: dict[Message, Left] = field(default_factory=dict)
+    left: dict[Message, LeftoverMessage] = field(default_factory=dict)
     counts: dict[str, Mapping[str, int]] = field(default_factory=dict)
     """The group's message counts for each partition. Empty if the group could not be described at the end of the
     run."""
@@ -521,10 +521,10 @@ class Queue:
             settlements.setdefault(settlement.token, []).append(settlement)
         return settlements
 
-    def said(self, delivery: Delivery) -> list[Settlement]:
+    def settlements_of(self, delivery: Delivery) -> list[Settlement]:
         return self.by_token.get((delivery.partition, delivery.offset, delivery.lease), [])
 
-    def taken(self, kind: str, *outcomes: Outcome) -> set[Message]:
+    def messages_with_outcome(self, kind: str, *outcomes: Outcome) -> set[Message]:
         """Return the messages for which a request of this `kind`, such as "ack", ended with one of the `outcomes`."""
         return {
             (settlement.partition, settlement.offset)
@@ -598,7 +598,7 @@ class Progress(NamedTuple):
     dead_letters: int = 0
 
     @property
-    def processed(self) -> int:
+    def processed_count(self) -> int:
         """The part of ``done`` that the application has acknowledged or committed."""
         return self.done - self.dead_letters - self.discarded
 
@@ -750,21 +750,21 @@ class History:
             / 1e6
         )
 
-    def sent(self, client: str, partition: str, value: int, offset: int | None) -> None:
+    def add_send(self, client: str, partition: str, value: int, offset: int | None) -> None:
         """Add a send that starts after all earlier ones have returned. An `offset` of None means an unknown outcome."""
         time = 2 * len(self.sends)
         outcome = Outcome.INFO if offset is None else Outcome.OK
-        row = self.clients.of(client), self.partitions.of(partition), value, time, time + 1, outcome
+        row = self.clients.number_for(client), self.partitions.number_for(partition), value, time, time + 1, outcome
         self.sends.add(*row, -1 if offset is None else offset, -1)
 
     def final_of(self, partition: str) -> FinalLog:
         """Return the final log of a partition, which is created on first use."""
-        number = self.partitions.of(partition)
+        number = self.partitions.number_for(partition)
         if (log := self.final.get(number)) is None:
             log = self.final[number] = FinalLog()
         return log
 
-    def stored(self, partition: str, offset: int, value: int, epoch: int = 0) -> None:
+    def add_stored(self, partition: str, offset: int, value: int, epoch: int = 0) -> None:
         """Add the next record to the final log of a partition."""
         log = self.final_of(partition)
         log.offset.append(offset)

@@ -112,14 +112,14 @@ from raftmq.testing.history.history import (
     Delivery,
     Disks,
     FinalLog,
-    Given,
     Group,
     History,
     Latest,
-    Left,
+    LeftoverMessage,
     MessageLife,
     Metadata,
     Observation,
+    OffsetSpan,
     Outcome,
     OutputLine,
     Ownership,
@@ -163,7 +163,7 @@ class Recorder:
         self.began_ns = time.monotonic_ns()
 
     @classmethod
-    def of_worker(cls, path: Path, began_ns: int, first: int, *, may_be_killed: bool = True) -> Self:
+    def for_worker(cls, path: Path, began_ns: int, first: int, *, may_be_killed: bool = True) -> Self:
         """Create a recorder for another process of the run, whose operation numbers and values are above `first`.
 
         If a fault may kill the process, the recorder writes each line at once.
@@ -219,24 +219,25 @@ class Recorder:
             self._file.write(json.dumps({"t": self.now_us, "f": f, **fields}, separators=(",", ":")) + "\n")
 
 
-def beside(path: Path, name: str) -> Path:
+def worker_history_path(path: Path, name: str) -> Path:
     """Return the file to which the separate process `name` writes its part of the history at `path`."""
     return path.with_name(f"{path.stem}-{name}{path.suffix}")
 
 
 def load(path: Path) -> History:
-    """Read a history, with the parts that other processes wrote (`beside`). An incomplete last line is ignored.
+    """Read a history, with the parts that other processes wrote (`worker_history_path`). An incomplete last line is
+    ignored.
 
     Raises OSError, and ValueError, which names the line.
     """
     reader = Reader()
-    parts = [_events(part) for part in (path, *sorted(path.parent.glob(beside(path, "*").name)))]
+    parts = [_events(part) for part in (path, *sorted(path.parent.glob(worker_history_path(path, "*").name)))]
     for where, number, event in heapq.merge(*parts, key=lambda event: event[2]["t"]) if parts[1:] else parts[0]:
         try:
-            reader.take(event)
+            reader.read_event(event)
         except (ValueError, KeyError, TypeError) as error:
-            raise _no_event(where, number, error) from error
-    return reader.ended()
+            raise _invalid_event_error(where, number, error) from error
+    return reader.finish()
 
 
 def _events(path: Path) -> Iterator[tuple[Path, int, Mapping[str, Any]]]:
@@ -248,19 +249,19 @@ def _events(path: Path) -> Iterator[tuple[Path, int, Mapping[str, Any]]]:
             try:
                 yield path, number, json.loads(line)
             except ValueError as error:
-                raise _no_event(path, number, error) from error
+                raise _invalid_event_error(path, number, error) from error
 
 
-def _no_event(path: Path, number: int, error: Exception) -> ValueError:
+def _invalid_event_error(path: Path, number: int, error: Exception) -> ValueError:
     return ValueError(f"{path}, line {number} is not a valid event: {error!r}")
 
 
-def of(lines: Sequence[Mapping[str, Any]]) -> History:
+def from_events(lines: Sequence[Mapping[str, Any]]) -> History:
     """Make a history from events, as `load` does from a file. Tests of the properties use this."""
     reader = Reader()
     for line in lines:
-        reader.take(line)
-    return reader.ended()
+        reader.read_event(line)
+    return reader.finish()
 
 
 class Reader:
@@ -277,54 +278,54 @@ class Reader:
         groups = _GroupReader(self.history.groups)
         self._queues = queues
         self._take = {
-            "client": self._client,
+            "client": self._read_client,
             "attempt": self._add_attempt,
             "send": self._send,
             "poll": self._poll,
-            "latest": self._latest_bounds,
-            "topic": self._topic,
+            "latest": self._read_latest_bounds,
+            "topic": self._read_topic,
             "observe": self._observe,
-            "term": self._term,
-            "rate": self._rate,
-            "capacity": self._capacity,
-            "unconsumed": self._unconsumed,
-            "fault": self._fault,
-            "final": self._final,
+            "term": self._read_term,
+            "rate": self._read_rate,
+            "capacity": self._read_capacity,
+            "unconsumed": self._read_unconsumed,
+            "fault": self._read_fault,
+            "final": self._read_final,
             "end": self._end,
-            "replica": self._replica,
-            "amiss": self._amiss,
-            "metadata": self._metadata,
-            "resources": self._resources,
-            "usage": self._usage,
-            "disks": self._disks,
+            "replica": self._read_replica,
+            "amiss": self._read_problem,
+            "metadata": self._read_metadata,
+            "resources": self._read_resources,
+            "usage": self._read_usage,
+            "disks": self._read_disks,
             "bulk-limit": self._bulk_limit,
-            "bulk": self._bulk,
-            "steady": self._steady,
-            "storage": self._storage,
-            "contents": self._contents,
-            "machine": self._machine,
-            "below": self._below,
-            "broken": self._broken,
+            "bulk": self._read_bulk,
+            "steady": self._read_steady,
+            "storage": self._read_storage,
+            "contents": self._read_contents,
+            "machine": self._read_machine,
+            "below": self._read_below,
+            "broken": self._read_broken,
             "read": self._read_from,
-            "transaction": self._transaction,
-            "progress": self._progress,
-            "output": self._output,
-            "process": self._process,
-            "consumers": self._consumers,
-            "drained": self._drained,
-            "life": self._life,
+            "transaction": self._read_transaction,
+            "progress": self._read_progress,
+            "output": self._read_output,
+            "process": self._read_process,
+            "consumers": self._read_consumers,
+            "drained": self._read_drained,
+            "life": self._read_life,
             "queue": queues.queue,
             "deliver": queues.deliver,
-            "verdict": queues.settlement,
-            "queue-left": queues.left,
-            "queue-counts": queues.counts,
-            "owns": groups.owns,
-            "given": groups.given,
+            "verdict": queues.read_settlement,
+            "queue-left": queues.read_left,
+            "queue-counts": queues.read_counts,
+            "owns": groups.read_ownership,
+            "given": groups.read_given,
             "commit": groups.commit,
-            "committed": groups.committed,
+            "committed": groups.read_committed,
         }
 
-    def take(self, event: Mapping[str, Any]) -> None:
+    def read_event(self, event: Mapping[str, Any]) -> None:
         history = self.history
         history.events += 1
         history.end = max(history.end, event["t"])
@@ -332,13 +333,13 @@ class Reader:
         if take is not None:  # a later version may write kinds of lines that this version does not know
             take(event)
 
-    def ended(self) -> History:
+    def finish(self) -> History:
         """Finish and return the history, once all events are read."""
-        self._queues.place(self.history)
+        self._queues.resolve_offsets(self.history)
         return self.history
 
-    def _client(self, event: Mapping[str, Any]) -> None:
-        client = self.history.clients.of(event["client"])
+    def _read_client(self, event: Mapping[str, Any]) -> None:
+        client = self.history.clients.number_for(event["client"])
         if event.get("idempotent"):
             self.history.idempotent.add(client)
         if event.get("at_least_once"):
@@ -359,8 +360,8 @@ class Reader:
             first = len(sends)
             for column, number in (
                 (sends.op, event["op"]),
-                (sends.client, self.history.clients.of(event["client"])),
-                (sends.partition, self.history.partitions.of(event["partition"])),
+                (sends.client, self.history.clients.number_for(event["client"])),
+                (sends.partition, self.history.partitions.number_for(event["partition"])),
                 (sends.invoked, event["t"]),
                 (sends.returned, NEVER),
                 (sends.outcome, Outcome.INFO),
@@ -387,9 +388,9 @@ class Reader:
         polls = self.history.polls
         values = event["values"]
         count = len(values)
-        reader = self.history.readers.of(f"{event['client']} session {event['session']}")
+        reader = self.history.readers.number_for(f"{event['client']} session {event['session']}")
         polls.reader.extend([reader] * count)
-        polls.partition.extend([self.history.partitions.of(event["partition"])] * count)
+        polls.partition.extend([self.history.partitions.number_for(event["partition"])] * count)
         polls.time.extend([event["t"]] * count)
         polls.offset.extend(range(event["offset"], event["offset"] + count))
         polls.value.extend(values)
@@ -397,10 +398,10 @@ class Reader:
         self.history.events += count - 1
 
     def _read_from(self, event: Mapping[str, Any]) -> None:
-        reader = self.history.readers.of(f"{event['client']} session {event['session']}")
-        self.history.positions[reader, self.history.partitions.of(event["partition"])] = event["offset"]
+        reader = self.history.readers.number_for(f"{event['client']} session {event['session']}")
+        self.history.positions[reader, self.history.partitions.number_for(event["partition"])] = event["offset"]
 
-    def _final(self, event: Mapping[str, Any]) -> None:
+    def _read_final(self, event: Mapping[str, Any]) -> None:
         log = self.history.final_of(event["partition"])
         values = event["values"]
         log.offset.extend(range(event["offset"], event["offset"] + len(values)))
@@ -412,16 +413,16 @@ class Reader:
         log = self.history.final_of(event["partition"])
         log.start, log.high_watermark = event["start"], event["high_watermark"]
 
-    def _latest_bounds(self, event: Mapping[str, Any]) -> None:
+    def _read_latest_bounds(self, event: Mapping[str, Any]) -> None:
         if event["type"] == "invoke":
             self._latest[event["op"]] = event["t"]
             return
         invoked = self._latest.pop(event["op"])
         for name, (start, high_watermark) in event.get("bounds", {}).items():
-            partition = self.history.partitions.of(name)
+            partition = self.history.partitions.number_for(name)
             self.history.latest.append(Latest(invoked, event["t"], partition, start, high_watermark))
 
-    def _topic(self, event: Mapping[str, Any]) -> None:
+    def _read_topic(self, event: Mapping[str, Any]) -> None:
         if event["type"] == "invoke":
             operation = TopicOperation(event["action"], event.get("topic", ""), event["t"])
             self._topics[event["op"]] = operation
@@ -434,24 +435,24 @@ class Reader:
     def _observe(self, event: Mapping[str, Any]) -> None:
         self.history.observations.append(Observation(event["t"], event["node"], event["leads"]))
 
-    def _term(self, event: Mapping[str, Any]) -> None:
+    def _read_term(self, event: Mapping[str, Any]) -> None:
         self.history.terms.append(Term(event["t"], event["group"], event["term"]))
 
     def _throughput(self, event: Mapping[str, Any]) -> Throughput:
         return self.history.throughput.setdefault(event["workload"], {}).setdefault(event["process"], Throughput())
 
-    def _rate(self, event: Mapping[str, Any]) -> None:
+    def _read_rate(self, event: Mapping[str, Any]) -> None:
         sample = RateSample(event["t"], event["planned"], event["acknowledged"], event["unsuccessful"])
         self._throughput(event).samples.append(sample)
 
-    def _capacity(self, event: Mapping[str, Any]) -> None:
+    def _read_capacity(self, event: Mapping[str, Any]) -> None:
         capacity = Capacity(event["t"], event["rate"], event["multiple"], event["cpu_share"])
         self._throughput(event).capacities.append(capacity)
 
-    def _unconsumed(self, event: Mapping[str, Any]) -> None:
-        self.history.unconsumed.update(map(self.history.partitions.of, event["partitions"]))
+    def _read_unconsumed(self, event: Mapping[str, Any]) -> None:
+        self.history.unconsumed.update(map(self.history.partitions.number_for, event["partitions"]))
 
-    def _fault(self, event: Mapping[str, Any]) -> None:
+    def _read_fault(self, event: Mapping[str, Any]) -> None:
         windows = self.history.windows
         if event["type"] == "inject":
             self._faults[event["fault"]] = len(windows)
@@ -461,39 +462,39 @@ class Reader:
             # The name at the end of a fault also contains the affected nodes.
             windows[index] = windows[index]._replace(healed=event["t"], name=event.get("name", windows[index].name))
 
-    def _amiss(self, event: Mapping[str, Any]) -> None:
+    def _read_problem(self, event: Mapping[str, Any]) -> None:
         (self.history.late if event.get("late") else self.history.amiss).append(event["message"])
 
-    def _transaction(self, event: Mapping[str, Any]) -> None:
+    def _read_transaction(self, event: Mapping[str, Any]) -> None:
         outcome = Outcome[event["type"].upper()]
         transaction = Transaction(event["name"], outcome, event["stored"], event["in_doubt"])
         self.history.transactions.append(transaction)
-        self.history.sparse.update(map(self.history.partitions.of, event["partitions"]))
+        self.history.sparse.update(map(self.history.partitions.number_for, event["partitions"]))
 
-    def _progress(self, event: Mapping[str, Any]) -> None:
+    def _read_progress(self, event: Mapping[str, Any]) -> None:
         counts = [event.get(name, 0) for name in Progress._fields[1:]]
         self.history.progress.setdefault(event["source"], []).append(Progress(event["t"], *counts))
 
-    def _output(self, event: Mapping[str, Any]) -> None:
+    def _read_output(self, event: Mapping[str, Any]) -> None:
         self.history.output.append(OutputLine(event["t"], event["process"], event["text"]))
 
-    def _process(self, event: Mapping[str, Any]) -> None:
+    def _read_process(self, event: Mapping[str, Any]) -> None:
         result = event.get("status", 0), event.get("output", ())
         self.history.process_events.append(ProcessEvent(event["t"], event["process"], event["event"], *result))
 
-    def _life(self, event: Mapping[str, Any]) -> None:
+    def _read_life(self, event: Mapping[str, Any]) -> None:
         self.history.life = MessageLife(event["title"], [(time, text) for time, text in event["steps"]])
 
-    def _consumers(self, event: Mapping[str, Any]) -> None:
+    def _read_consumers(self, event: Mapping[str, Any]) -> None:
         self.history.consumers[event["source"]] = frozenset(event["processes"])
 
-    def _drained(self, event: Mapping[str, Any]) -> None:
+    def _read_drained(self, event: Mapping[str, Any]) -> None:
         self.history.is_drained = event["complete"]
 
-    def _broken(self, event: Mapping[str, Any]) -> None:
+    def _read_broken(self, event: Mapping[str, Any]) -> None:
         self.history.broken.append(event["message"])
 
-    def _metadata(self, event: Mapping[str, Any]) -> None:
+    def _read_metadata(self, event: Mapping[str, Any]) -> None:
         topics = {
             name: TopicLayout(identity, factor, tuple(tuple(replicas) for replicas in partitions))
             for name, (identity, factor, partitions) in event["topics"].items()
@@ -501,31 +502,31 @@ class Reader:
         fields = event["t"], event["node"], event["pid"], event["boot"], event["version"], tuple(event["nodes"])
         self.history.metadata.append(Metadata(*fields, topics, event["last"]))
 
-    def _resources(self, event: Mapping[str, Any]) -> None:
+    def _read_resources(self, event: Mapping[str, Any]) -> None:
         sample = Resources(event["node"], event["threads"], event["files"], event["memory"], event.get("kinds"))
         self.history.resources.append(sample)
 
-    def _usage(self, event: Mapping[str, Any]) -> None:
+    def _read_usage(self, event: Mapping[str, Any]) -> None:
         sample = Usage(event["t"], event["threads"], event["files"], event["memory"], event["disk"], event.get("tasks"))
         self.history.usage.setdefault((event["node"], event["pid"]), []).append(sample)
 
-    def _disks(self, event: Mapping[str, Any]) -> None:
+    def _read_disks(self, event: Mapping[str, Any]) -> None:
         self.history.disks.append(Disks(event["t"], event["used"], event["written"]))
 
     def _bulk_limit(self, event: Mapping[str, Any]) -> None:
         self.history.bulk.retained = event["records"]
 
-    def _bulk(self, event: Mapping[str, Any]) -> None:
+    def _read_bulk(self, event: Mapping[str, Any]) -> None:
         self.history.bulk.acknowledged.setdefault(event["partition"], []).append((event["offset"], event["value"]))
         self.history.bulk.times.append(event["t"])
 
-    def _steady(self, event: Mapping[str, Any]) -> None:
+    def _read_steady(self, event: Mapping[str, Any]) -> None:
         self.history.bulk.steady_at = event["t"]
 
-    def _storage(self, event: Mapping[str, Any]) -> None:
+    def _read_storage(self, event: Mapping[str, Any]) -> None:
         self.history.storage |= {name: value for name, value in event.items() if name not in ("t", "f")}
 
-    def _contents(self, event: Mapping[str, Any]) -> None:
+    def _read_contents(self, event: Mapping[str, Any]) -> None:
         logs = {}
         for name, read in event["logs"].items():
             log = logs[name] = FinalLog(read["start"], read["end"])
@@ -536,13 +537,13 @@ class Reader:
                 log.epoch.extend([0] * len(values))
         self.history.contents[event["cluster"]] = Contents(logs, event["state"])
 
-    def _machine(self, event: Mapping[str, Any]) -> None:
+    def _read_machine(self, event: Mapping[str, Any]) -> None:
         self.history.strain.append(Strain(event["t"], event["lag"], max(event["waited"].values(), default=0)))
 
-    def _below(self, event: Mapping[str, Any]) -> None:
+    def _read_below(self, event: Mapping[str, Any]) -> None:
         self.history.below.append(Below(event["partition"], event["offset"], event["start"], event["told"]))
 
-    def _replica(self, event: Mapping[str, Any]) -> None:
+    def _read_replica(self, event: Mapping[str, Any]) -> None:
         given = event.get("given")
         fingerprints = None if given is None else {int(first): digest for first, digest in given.items()}
         self.history.replicas.append(
@@ -571,7 +572,7 @@ class _QueueReader:
         if event.get("by_value"):
             self._by_value.append(queue)
 
-    def place(self, history: History) -> None:
+    def resolve_offsets(self, history: History) -> None:
         """Look up the offsets of messages that workers identified only by value, in the log read at the end of the run.
 
         A message that is not in the log gets a unique negative offset. Workers cannot tell the copies of a duplicated
@@ -615,7 +616,7 @@ class _QueueReader:
             )
         )
 
-    def settlement(self, event: Mapping[str, Any]) -> None:
+    def read_settlement(self, event: Mapping[str, Any]) -> None:
         if event["type"] == "invoke":
             settlement = Settlement(
                 event["verdict"],
@@ -635,8 +636,8 @@ class _QueueReader:
         if left := event.get("left", 0):  # with 0, the answer may be old: the worker may have been paused
             settlement.until = event["t"] + left
 
-    def left(self, event: Mapping[str, Any]) -> None:
-        left = Left(
+    def read_left(self, event: Mapping[str, Any]) -> None:
+        left = LeftoverMessage(
             event["partition"],
             event["offset"],
             event["state"],
@@ -647,7 +648,7 @@ class _QueueReader:
         )
         self._queues[event["queue"]].left[left.partition, left.offset] = left
 
-    def counts(self, event: Mapping[str, Any]) -> None:
+    def read_counts(self, event: Mapping[str, Any]) -> None:
         counts = {name: number for name, number in event.items() if isinstance(number, int)}
         self._queues[event["queue"]].counts[event["partition"]] = counts
 
@@ -664,14 +665,14 @@ class _GroupReader:
         name = event["group"]
         return self._groups.setdefault(name, Group(name))
 
-    def owns(self, event: Mapping[str, Any]) -> None:
+    def read_ownership(self, event: Mapping[str, Any]) -> None:
         owned = self._group(event).owned
         owned += [Ownership(event["t"], event["member"], event["epoch"], name) for name in event["partitions"]]
 
-    def given(self, event: Mapping[str, Any]) -> None:
+    def read_given(self, event: Mapping[str, Any]) -> None:
         group = self._group(event)
         records = event["offset"], event["next"], event.get("timely", True)
-        group.given.append(Given(event["t"], event["member"], event["partition"], *records))
+        group.given.append(OffsetSpan(event["t"], event["member"], event["partition"], *records))
         group.processed.append(group.given[-1])
 
     def commit(self, event: Mapping[str, Any]) -> None:
@@ -695,7 +696,7 @@ class _GroupReader:
             commit.returned = event["t"]
             commit.outcome = Outcome.FAIL if name in refused else Outcome[event["type"].upper()]
 
-    def committed(self, event: Mapping[str, Any]) -> None:
+    def read_committed(self, event: Mapping[str, Any]) -> None:
         if event["type"] == "invoke":
             self._reads[event["op"]] = event["t"]
             return

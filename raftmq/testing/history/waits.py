@@ -79,7 +79,7 @@ def find_standstills(source: str, samples: Sequence[Progress], *, certain: bool 
     An empty backlog is no excuse until the work has ended, because the producers may be the ones that wait. A period
     ends with the first sample that shows progress or, with `certain`, with the last one that shows none.
     """
-    runs = [list(same) for _, same in groupby(samples, key=lambda sample: sample.processed)]
+    runs = [list(same) for _, same in groupby(samples, key=lambda sample: sample.processed_count)]
     for number, same in enumerate(runs, 1):
         is_last = number == len(runs)
         if not is_last or same[-1].backlog:
@@ -164,7 +164,7 @@ def _find_queue_waits(history: History, queue: Queue) -> Iterator[Wait]:
 
 def _find_worker_waits(queue: Queue) -> Iterator[Wait]:
     for delivery in queue.deliveries:
-        for settlement in queue.said(delivery):
+        for settlement in queue.settlements_of(delivery):
             if settlement.returned != NEVER:  # otherwise a fault has killed the worker
                 yield Wait(delivery.client, "to settle a message", settlement.invoked, settlement.returned)
 

@@ -14,7 +14,7 @@ from raftmq.testing.load.connections.base import (
     NUMBER_BYTES,
     Address,
     Closed,
-    Connection,
+    LoadConnection,
     Queue,
     Rejected,
     Tally,
@@ -38,7 +38,7 @@ class Protocol(StrEnum):
     SQS = "sqs"
 
 
-CONNECTIONS: Mapping[Protocol, type[Connection]] = {
+CONNECTIONS: Mapping[Protocol, type[LoadConnection]] = {
     Protocol.GRPC: GrpcConnection,
     Protocol.KAFKA: KafkaConnection,
     Protocol.AMQP: AmqpConnection,
@@ -46,7 +46,7 @@ CONNECTIONS: Mapping[Protocol, type[Connection]] = {
 }
 
 
-async def connect(connection: Connection, user: User, tally: Tally) -> None:
+async def connect(connection: LoadConnection, user: User, tally: Tally) -> None:
     """Open a new connection's socket, and make its handshake. Raises Closed."""
     address = connection.address
     source = (user.loopback_host, 0) if address.host == "127.0.0.1" != user.loopback_host else None
@@ -70,11 +70,11 @@ class Client:
         self._kind = CONNECTIONS[protocol]
         self._user = user
         self._tally = tally
-        self._connections: dict[Address, Connection] = {}
+        self._connections: dict[Address, LoadConnection] = {}
         self._connecting: dict[Address, asyncio.Lock] = defaultdict(asyncio.Lock)
         self._locating = asyncio.Lock()
 
-    async def connection(self, address: Address) -> Connection:
+    async def connection(self, address: Address) -> LoadConnection:
         """Return an open connection. Raises Closed."""
         async with self._connecting[address]:
             connection = self._connections.get(address)
@@ -130,7 +130,7 @@ class Client:
             await self._attempt([queue], lambda connection: connection.hold(queue, until))
             await asyncio.sleep(BACKOFF_SECONDS)
 
-    async def _attempt(self, queues: Sequence[Queue], operation: Callable[[Connection], Awaitable[None]]) -> bool:
+    async def _attempt(self, queues: Sequence[Queue], operation: Callable[[LoadConnection], Awaitable[None]]) -> bool:
         try:
             connection = await self.connection(queues[0].address)
             await operation(connection)
@@ -143,7 +143,7 @@ class Client:
             return False
         return True
 
-    async def _locate(self, queues: Sequence[Queue], connection: Connection) -> None:
+    async def _locate(self, queues: Sequence[Queue], connection: LoadConnection) -> None:
         """Update the leaders of a topic's partitions. Nodes forward the requests of all protocols but Kafka's."""
         assert isinstance(connection, KafkaConnection)
         async with self._locating:

@@ -2,7 +2,7 @@
 
 main process            worker
 Worker(load)  ───────>  connects, prepares
-ready()       <───────  signals.started() reports that it is ready, and waits
+ready()       <───────  signals.wait_for_start() reports that it is ready, and waits
 begin()       ───────>  ... runs ...
 call(f, ...)  <──────>  await f(subject, ...)            (only loads that use ``signals.serve``)
 end(payload)  ───────>  signals.ending is set            (only loads without an end of their own)
@@ -51,7 +51,7 @@ class Signals:
         self._subject: object = None
         self._answering: asyncio.Task[None] | None = None
 
-    async def started(self) -> None:
+    async def wait_for_start(self) -> None:
         """Report that this load generator is ready, and wait for the signal that starts all of them."""
         self._connection.send((_Signal.READY, None))
         await self._begun.wait()
@@ -66,9 +66,9 @@ class Signals:
         try:
             self._connection.send((_Signal.ANSWER, await function(self._subject, *arguments, **options)))
         except Exception as error:  # noqa: BLE001  every error is reported to the main process
-            self._connection.send(_failed(error))
+            self._connection.send(_failure_signal(error))
 
-    def hear(self, load: asyncio.Task[Any]) -> None:
+    def receive_signal(self, load: asyncio.Task[Any]) -> None:
         try:
             word, content = self._connection.recv()
         except (EOFError, OSError):  # the main process is gone, and the rest is not needed
@@ -137,7 +137,7 @@ class Worker(Generic[OutcomeT]):
 
     async def ready(self) -> None:
         """Wait until the load generator is ready to start."""
-        await self._hear(_Signal.READY)
+        await self._receive_reply(_Signal.READY)
 
     def begin(self) -> None:
         self._connection.send((_Signal.BEGIN, None))
@@ -149,7 +149,7 @@ class Worker(Generic[OutcomeT]):
         **options: Arguments.kwargs,
     ) -> ResultT:
         """Await `function` in the process, on the subject that it serves. Calls run one at a time, and are pickled."""
-        result: ResultT = await self._hear(_Signal.ANSWER, (_Signal.CALL, (function, arguments, options)))
+        result: ResultT = await self._receive_reply(_Signal.ANSWER, (_Signal.CALL, (function, arguments, options)))
         return result
 
     def end(self, payload: object = None) -> None:
@@ -161,7 +161,7 @@ class Worker(Generic[OutcomeT]):
 
     async def outcome(self) -> OutcomeT:
         """Wait for the workload's result."""
-        outcome: OutcomeT = await self._hear(_Signal.DONE)
+        outcome: OutcomeT = await self._receive_reply(_Signal.DONE)
         return outcome
 
     def failure(self, message: str, trace: str = "") -> Exception:
@@ -187,7 +187,7 @@ class Worker(Generic[OutcomeT]):
     def _exit_error(self) -> Exception:
         return self.failure(f"a load generator process exited with status {self._process.exitcode}")
 
-    async def _hear(self, expected: _Signal, request: object = None) -> Any:
+    async def _receive_reply(self, expected: _Signal, request: object = None) -> Any:
         def exchange() -> Any:
             if request is not None:
                 self._connection.send(request)
@@ -205,7 +205,7 @@ class Worker(Generic[OutcomeT]):
         return content
 
 
-def _failed(error: Exception) -> tuple[_Signal, tuple[str, str]]:
+def _failure_signal(error: Exception) -> tuple[_Signal, tuple[str, str]]:
     return _Signal.FAILED, (f"{type(error).__name__}: {error}", traceback.format_exc())
 
 
@@ -219,7 +219,7 @@ def _main(connection: Connection, load: Load[Any], environment: Mapping[str, str
     except asyncio.CancelledError:
         return
     except Exception as error:  # noqa: BLE001  every error is reported to the main process
-        word = _failed(error)
+        word = _failure_signal(error)
     # The event loop made it non-blocking, but a result may exceed the pipe's buffer.
     os.set_blocking(connection.fileno(), True)
     connection.send(word)
@@ -229,7 +229,7 @@ async def _run(connection: Connection, load: Load[Any]) -> Any:
     signals = Signals(connection)
     task = asyncio.ensure_future(load.run(signals))
     loop = asyncio.get_running_loop()
-    loop.add_reader(connection.fileno(), signals.hear, task)
+    loop.add_reader(connection.fileno(), signals.receive_signal, task)
     try:
         return await task
     finally:

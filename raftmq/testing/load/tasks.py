@@ -12,7 +12,7 @@ _POLL_SECONDS = 0.05
 
 
 @asynccontextmanager
-async def in_background(works: Iterable[Work]) -> AsyncIterator[list[asyncio.Task[object]]]:
+async def run_in_background(works: Iterable[Work]) -> AsyncIterator[list[asyncio.Task[object]]]:
     """Run `works`, and those that the block adds to the list, until the block ends. Raises their first error then."""
     tasks = [asyncio.create_task(work) for work in works]
     try:
@@ -28,12 +28,12 @@ async def in_background(works: Iterable[Work]) -> AsyncIterator[list[asyncio.Tas
 
 async def run_all(works: Iterable[Work]) -> None:
     """Wait for all `works`. The first error cancels the others, and is raised without an exception group."""
-    async with in_background(works) as tasks:
+    async with run_in_background(works) as tasks:
         if tasks:
             await asyncio.wait(tasks, return_when=asyncio.FIRST_EXCEPTION)
 
 
-async def within(seconds: float, work: Awaitable[object]) -> bool:
+async def wait_or_cancel(seconds: float, work: Awaitable[object]) -> bool:
     """Wait for `work`, or cancel it after `seconds`. Returns whether it finished."""
     try:
         async with asyncio.timeout(seconds):
@@ -43,6 +43,6 @@ async def within(seconds: float, work: Awaitable[object]) -> bool:
     return True
 
 
-async def until(condition: Callable[[], bool]) -> None:
+async def poll_until(condition: Callable[[], bool]) -> None:
     while not condition():  # noqa: ASYNC110  the conditions are on counters, which have no events
         await asyncio.sleep(_POLL_SECONDS)

@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 from raftmq.testing.load.client import CONNECTIONS, LOAD_USER, Client, Protocol
 from raftmq.testing.load.connections.base import NUMBER_BYTES, Queue, Tally, User
-from raftmq.testing.load.tasks import in_background, run_all, within
+from raftmq.testing.load.tasks import run_all, run_in_background, wait_or_cancel
 
 PRODUCERS = 48
 UNPIPELINED_PRODUCERS_MAX = 600
@@ -41,7 +41,7 @@ class Rates(NamedTuple):
     cpu_share: float
 
 
-def in_turns(queues: Sequence[Queue], messages: int, message_bytes: int) -> Iterator[Batch]:
+def round_robin_batches(queues: Sequence[Queue], messages: int, message_bytes: int) -> Iterator[Batch]:
     """Yield batches for each queue in turn, without end."""
     return (Batch(queue, messages, message_bytes) for queue in cycle(queues))
 
@@ -123,19 +123,21 @@ class Traffic:
                         sends.append(asyncio.create_task(client.try_send(batch.queue, self.values(batch))))
 
         with self.clients(PRODUCERS if self.kind.is_pipelined else UNPIPELINED_PRODUCERS_MAX) as clients:
-            async with in_background(()) as sends:
-                async with in_background([send_at_rate(clients)]):
+            async with run_in_background(()) as sends:
+                async with run_in_background([send_at_rate(clients)]):
                     rates = await self.rates(seconds / 4, seconds * 3 / 4)
                 if sends:
-                    await within(seconds, asyncio.wait(sends))
+                    await wait_or_cancel(seconds, asyncio.wait(sends))
         return rates
 
     @asynccontextmanager
-    async def consuming(self, assignments: Sequence[Sequence[Queue]], *, decode: bool = False) -> AsyncIterator[None]:
+    async def run_consumers(
+        self, assignments: Sequence[Sequence[Queue]], *, decode: bool = False
+    ) -> AsyncIterator[None]:
         """Run one consumer for each list of queues during the block."""
         if not self.kind.is_pipelined:
             assignments = [[queue] for queues in assignments for queue in queues]
         with self.clients(len(assignments)) as clients:
             pairs = zip(clients, assignments, strict=True)
-            async with in_background(client.consume(queues, decode=decode) for client, queues in pairs):
+            async with run_in_background(client.consume(queues, decode=decode) for client, queues in pairs):
                 yield

@@ -23,7 +23,7 @@ from raftmq.testing.sim.world.node import NodeProcess, SimNode
 
 FULL_EVERY = 256
 """The number of event loop turns, over all nodes, between two checks of all replicas."""
-MOMENTS = ("saw", "committed", "surveyed", "booted", "sent", "ended")
+MOMENTS = ("on_replica_changed", "on_commit", "on_survey", "on_boot", "on_send", "on_operation_ended")
 """The names of the hooks of ``Invariant`` that are called during a run."""
 
 
@@ -33,7 +33,7 @@ class Checker:
     def __init__(self, nodes: dict[int, SimNode], clock: Callable[[], int]) -> None:
         self.states: Counter[str] = Counter()
         """How often the run reached each state of interest."""
-        self.oracle = Oracle(self.ended, clock)
+        self.oracle = Oracle(self.on_operation_ended, clock)
         self._nodes = nodes
         self.histories = Histories()
         self._sights: dict[tuple[int, GroupId], ReplicaObservation] = {}
@@ -44,70 +44,70 @@ class Checker:
         """How many files each process had repaired when its logs were last checked for placeholders."""
         self._turns = 0
         self.invariants = all_invariants(nodes, self.oracle, self.histories)
-        self._asked = {moment: self._interested(moment) for moment in MOMENTS}
+        self._asked = {moment: self._invariants_with_hook(moment) for moment in MOMENTS}
 
     def mute(self) -> None:
         """Stop checking, so that the teardown of a finished run reports nothing."""
         self._asked = {moment: [] for moment in MOMENTS}
 
-    def _interested(self, moment: str) -> list[Invariant]:
+    def _invariants_with_hook(self, moment: str) -> list[Invariant]:
         """Return the invariants that implement the hook method named `moment`."""
         inherited = getattr(Invariant, moment)
         return [invariant for invariant in self.invariants if getattr(type(invariant), moment) is not inherited]
 
     # -- moments -----------------------------------------------------------------------------------------------------
 
-    def booted(self, process: NodeProcess) -> None:
+    def on_boot(self, process: NodeProcess) -> None:
         """Start observing the replicas of a process that has just read its disk."""
         for key in [key for key in self._sights if key[0] == process.number]:
             del self._sights[key]
         if process.node.is_put_back:
             return
-        for invariant in self._asked["booted"]:
-            invariant.booted(process)
+        for invariant in self._asked["on_boot"]:
+            invariant.on_boot(process)
         store = process.node.store
         self.states["suspect disks"] += store.identity.suspect
         self.states["snapshots interrupted by a crash"] += sum(row.installing is not None for row in store.replicas())
 
-    def turned(self, process: NodeProcess, groups: set[GroupId]) -> None:
+    def on_turn(self, process: NodeProcess, groups: set[GroupId]) -> None:
         self._turns += 1
         node_core = process.node_core
         if groups and node_core is not None and not process.node.is_put_back:
             for group_id in sorted(groups):
                 group = node_core.replicas.group(group_id)
                 if group is not None:
-                    self._look(process, group)
+                    self._observe_replica(process, group)
                 elif (sight := self._sights.get((process.number, group_id))) is not None:
                     self._look_at_removed(sight)
         if self._turns % FULL_EVERY == 0:
-            self.full()
+            self.check_all_replicas()
 
-    def sent(self, process: NodeProcess, frame: Frame) -> None:
+    def on_send(self, process: NodeProcess, frame: Frame) -> None:
         if process.node.is_put_back:
-            self._says_nothing(process, frame)
+            self._check_silent(process, frame)
             return
         for addressed in frame.messages:
-            for invariant in self._asked["sent"]:
-                invariant.sent(process, addressed.group, addressed.message)
+            for invariant in self._asked["on_send"]:
+                invariant.on_send(process, addressed.group, addressed.message)
 
-    def _says_nothing(self, process: NodeProcess, frame: Frame) -> None:
+    def _check_silent(self, process: NodeProcess, frame: Frame) -> None:
         for addressed in frame.messages:
             message = addressed.message
             counts = isinstance(message, AppendReply) or (isinstance(message, VoteReply) and message.granted)
             assert not counts, f"{process.name} sent {message} although its disk was rolled back to an older copy"
 
-    def ended(self, operation: Operation) -> None:
-        for invariant in self._asked["ended"]:
-            invariant.ended(operation)
+    def on_operation_ended(self, operation: Operation) -> None:
+        for invariant in self._asked["on_operation_ended"]:
+            invariant.on_operation_ended(operation)
 
-    def full(self) -> None:
+    def check_all_replicas(self) -> None:
         """Check every replica of every process, whether it changed or not."""
         for node in self._nodes.values():
             process = node.process
             if process is None or process.node_core is None or node.is_put_back:
                 continue
             for group in process.node_core.replicas.groups.values():
-                self._look(process, group)
+                self._observe_replica(process, group)
                 self._survey(process, group)
             self._check_repairs(process)
             for key in [key for key in self._sights if key[0] == node.number]:
@@ -116,7 +116,7 @@ class Checker:
 
     # -- looking -----------------------------------------------------------------------------------------------------
 
-    def _look(self, process: NodeProcess, replica: Replica) -> None:
+    def _observe_replica(self, process: NodeProcess, replica: Replica) -> None:
         log_start = max(replica.row.log_start_offset, replica.machine.log_start_offset)
         self._log_starts[replica.id] = max(self._log_starts[replica.id], log_start)
         if process.node.store.has_failed:
@@ -128,24 +128,24 @@ class Checker:
             return  # the replica's log is being replaced
         key = process.number, replica.id
         before = self._sights.get(key)
-        shown = _shown(process, replica)
+        shown = _replica_fingerprint(process, replica)
         if before is not None and before.group is replica and before.shown == shown:
             return
         if before is None or before.group is not replica:
-            sight = self._first(process, replica)
+            sight = self._observe_first(process, replica)
         elif before.generation != replica.generation:
-            sight = self._installed(process, replica, before)
+            sight = self._observe_snapshot_install(process, replica, before)
         else:
             sight = ReplicaObservation(process, replica, before, before.chains, before.terms)
             self._compare(sight, before)
         sight.shown = shown
-        history = self.histories.of(replica.id)
+        history = self.histories.for_group(replica.id)
         chain_count = len(history.chains)
         history.note(sight.commit, lambda index: self._entry(sight, index))
         self._sights[key] = sight
         self._count(sight, before)
-        for invariant in self._asked["saw"]:
-            invariant.saw(sight)
+        for invariant in self._asked["on_replica_changed"]:
+            invariant.on_replica_changed(sight)
         sight.before = None  # one step back is enough
         if chain_count <= sight.commit:
             self._check_committed(sight, chain_count)
@@ -153,25 +153,25 @@ class Checker:
     def _look_at_removed(self, sight: ReplicaObservation) -> None:
         """Note the entries that a replica applied in the turn that removed it. No other replica may ever apply them."""
         if sight.generation == sight.group.generation and not sight.process.node.store.has_failed:
-            history = self.histories.of(sight.group_id)
+            history = self.histories.for_group(sight.group_id)
             chain_count = len(history.chains)
             history.note(sight.group.machine.applied_index, lambda index: self._entry(sight, index))
             self._check_committed(sight, chain_count)
 
     def _check_committed(self, sight: ReplicaObservation, first: int) -> None:
         if isinstance(sight.group.machine, PartitionMachine):
-            history = self.histories.of(sight.group_id)
+            history = self.histories.for_group(sight.group_id)
             for index in range(first, len(history.chains)):
-                for invariant in self._asked["committed"]:
-                    invariant.committed(sight, history.entry(LogIndex(index)))
+                for invariant in self._asked["on_commit"]:
+                    invariant.on_commit(sight, history.entry(LogIndex(index)))
 
     def _survey(self, process: NodeProcess, replica: Replica) -> None:
         sight = self._sights.get((process.number, replica.id))
         is_seen = sight is not None and sight.group is replica and sight.generation == replica.generation
         if sight is None or not is_seen or process.node.store.has_failed or not replica.status.is_running:
             return
-        for invariant in self._asked["surveyed"]:
-            invariant.surveyed(sight)
+        for invariant in self._asked["on_survey"]:
+            invariant.on_survey(sight)
 
     def require_running(self, process: NodeProcess, replica: Replica) -> None:
         """Raise AssertionError for a halted replica, unless its node's disk was damaged or abandoned."""
@@ -199,30 +199,32 @@ class Checker:
 
         Raises AssertionError if a placeholder has destroyed records that were neither deleted nor given up.
         """
-        history = self.histories.of(replica.id)
+        history = self.histories.for_group(replica.id)
         log_start = max(self._log_starts[replica.id], replica.machine.log_start_offset)
         try:
             return [history.original(entry, log_start) for entry in entries]
         except AssertionError as error:
             raise AssertionError(f"Raft group {replica.id} on {replica.me}: {error}") from None
 
-    def _first(self, process: NodeProcess, replica: Replica) -> ReplicaObservation:
+    def _observe_first(self, process: NodeProcess, replica: Replica) -> ReplicaObservation:
         """Make the first observation of a replica, which covers its whole log, both on disk and in memory."""
         with process.node.store.intact():
             stored = list(process.node.logs.scan_headers(replica.generation, replica.row.raft_start))
         start = replica.row.raft_start
         last = replica.node.last_index
         entries = [replica.entry(LogIndex(index)) or stored[index - start] for index in range(start, last + 1)]
-        history = self.histories.of(replica.id)
+        history = self.histories.for_group(replica.id)
         entries = self.originals(replica, entries)
         chains, terms = history.before(replica)
         chains += [entry.chain for entry in entries]
         terms += [entry.term for entry in entries]
         return ReplicaObservation(process, replica, None, chains, terms, entries=tuple(entries))
 
-    def _installed(self, process: NodeProcess, replica: Replica, before: ReplicaObservation) -> ReplicaObservation:
+    def _observe_snapshot_install(
+        self, process: NodeProcess, replica: Replica, before: ReplicaObservation
+    ) -> ReplicaObservation:
         """Observe a replica whose log was replaced by a snapshot."""
-        sight = self._first(process, replica)
+        sight = self._observe_first(process, replica)
         kept = min(before.last, sight.last)
         while sight.chains[kept] != before.chains[kept]:
             kept = LogIndex(kept - 1)
@@ -238,7 +240,7 @@ class Checker:
         """Return an entry of the observed log, including its payload."""
         replica = sight.group
         if index < replica.row.raft_start:
-            return self.histories.of(replica.id).entry(index)
+            return self.histories.for_group(replica.id).entry(index)
         try:
             entry = replica.entry(index) or sight.process.node.peek(replica.generation, index)
             return self.originals(replica, [entry])[0] if entry.is_placeholder else entry
@@ -286,7 +288,7 @@ class Checker:
             self.states["trims applied"] += 1
 
 
-def _shown(process: NodeProcess, replica: Replica) -> tuple[object, ...]:
+def _replica_fingerprint(process: NodeProcess, replica: Replica) -> tuple[object, ...]:
     """Return a summary of a replica that changes whenever the replica does.
 
     The row is replaced on every change, and the applied index determines the state machine's state.

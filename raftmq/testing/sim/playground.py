@@ -59,7 +59,7 @@ class Cluster:
 
     def _is_formed(self) -> bool:
         count = len(self._cluster.nodes)
-        assemblies = self._cluster.assemblies
+        assemblies = self._cluster.node_cores
         return len(assemblies) == count and all(
             len(node_core.controller.image.nodes) == count for node_core in assemblies
         )
@@ -111,11 +111,11 @@ class Cluster:
         """Wait for a leader of the partition, or of the controller if no topic is given, and return its node id."""
         leaders: list[int] = []
 
-        def led() -> bool:
+        def has_one_leader() -> bool:
             leaders[:] = [number for number in self._cluster.nodes if self._leads(number, topic, partition)]
             return len(leaders) == 1
 
-        self.until(led)
+        self.until(has_one_leader)
         return leaders[0]
 
     def _leads(self, number: int, topic: str, partition: int) -> bool:
@@ -160,7 +160,7 @@ class Cluster:
         process = self._cluster.nodes[node].process
         assert process is not None, f"node {node} is not running"
         process.pause()
-        self._cluster.network.stopped(process)
+        self._cluster.network.on_process_paused(process)
 
     def resume(self, node: int) -> None:
         """Resume a paused node as SIGCONT would."""

@@ -179,13 +179,13 @@ def run_batch(seeds: Sequence[int], jobs: int) -> Iterator[tuple[Result, float]]
     if jobs == 1:
         gc.freeze()
         try:
-            yield from map(_timed, seeds)
+            yield from map(_run_timed, seeds)
         finally:
             gc.unfreeze()
         return
     context = multiprocessing.get_context("spawn")
     with context.Pool(jobs, _init_worker, maxtasksperchild=SEEDS_A_PROCESS) as pool:
-        yield from pool.imap_unordered(_timed, seeds)
+        yield from pool.imap_unordered(_run_timed, seeds)
 
 
 def _init_worker() -> None:
@@ -200,7 +200,7 @@ def _init_worker() -> None:
     gc.freeze()
 
 
-def _timed(seed: int) -> tuple[Result, float]:
+def _run_timed(seed: int) -> tuple[Result, float]:
     """Run a seed and measure its CPU time.
 
     Garbage is collected between seeds, because most objects are live during one.
@@ -280,7 +280,7 @@ def faults_of(plan: Plan) -> list[Fault]:
     """Return everything in `plan` that can be removed to minimize a failure: faults, consumer group members and network
     errors."""
     lives = () if plan.group is None else plan.group.lives
-    return [*plan.steps, *plan.worker_faults, *lives, *([plan.conditions] if plan.conditions.goes_wrong else [])]
+    return [*plan.steps, *plan.worker_faults, *lives, *([plan.conditions] if plan.conditions.has_faults else [])]
 
 
 def shrink(
@@ -329,5 +329,5 @@ def _with(seed: int, faults: Sequence[Fault]) -> Plan:
     if plan.group is not None:
         plan.group = replace(plan.group, lives=tuple(fault for fault in faults if isinstance(fault, Life)))
     if not any(isinstance(fault, NetworkConditions) for fault in faults):
-        plan.conditions.calm()
+        plan.conditions.disable_faults()
     return plan

@@ -30,7 +30,7 @@ from raftmq.testing.sim.faults.injector import Faults
 from raftmq.testing.sim.faults.membership_changes import Members
 from raftmq.testing.sim.invariants import Final, Violated
 from raftmq.testing.sim.invariants.clients import first_violation
-from raftmq.testing.sim.models.client_history import Answer, Oracle, Partition, named
+from raftmq.testing.sim.models.client_history import Answer, Oracle, Partition, partition_name
 from raftmq.testing.sim.pairs.runner import PairRun
 from raftmq.testing.sim.progress.runner import ProgressRun
 from raftmq.testing.sim.scenarios.retention_scenario import records
@@ -77,7 +77,7 @@ class Result:
     def passed(self) -> bool:
         return not self.error
 
-    def story(self, events: int = STORY_EVENTS) -> str:
+    def describe_failure(self, events: int = STORY_EVENTS) -> str:
         """Describe a failure: the events before it, every node's state, the violation, and how to reproduce it."""
         return "\n".join(
             [
@@ -185,18 +185,18 @@ class Simulation:
 
     def run(self) -> None:
         try:
-            self._form()
-            self._safety()
+            self._form_cluster()
+            self._run_safety_phase()
             if self.plan.frozen_graphs:
-                self._progress()
-            self._liveness()
+                self._run_progress_phase()
+            self._run_liveness_phase()
         finally:
             if self.pairs is not None:
                 self.pairs.close()
 
     # -- phases ------------------------------------------------------------------------------------------------------
 
-    def _form(self) -> None:
+    def _form_cluster(self) -> None:
         cluster = self.cluster
         cluster.start()
         process, client = cluster.client("setup")
@@ -212,18 +212,18 @@ class Simulation:
         if self.pairs is not None:
             self.pairs.prime()
 
-    def _safety(self) -> None:
+    def _run_safety_phase(self) -> None:
         self.phase = "safety"
         plan = self.plan
         cluster = self.cluster
         numbers = count()
         for producer in plan.producers:
-            dress = partial(self.workforce.dress, producer.topic)
+            dress = partial(self.workforce.random_message_options, producer.topic)
             self._client(f"p{next(numbers)}", partial(workload.produce, plan=producer, dress=dress))
         for thin in plan.thin:
-            self._thin(f"t{next(numbers)}", thin, call_anybody)
+            self._start_stub_client(f"t{next(numbers)}", thin, call_anybody)
         for position, thin in enumerate(plan.named, plan.seed):
-            self._thin(f"m{next(numbers)}", thin, call_under_ids if position % 3 else call_with_record_ids)
+            self._start_stub_client(f"m{next(numbers)}", thin, call_under_ids if position % 3 else call_with_record_ids)
         for published in plan.published:
             self._client(f"x{next(numbers)}", partial(publish, plan=published, topics=plan.topics))
         if plan.published:
@@ -257,7 +257,7 @@ class Simulation:
         self.began()
         cluster.run(plan.safety)
 
-    def _progress(self) -> None:
+    def _run_progress_phase(self) -> None:
         self.phase = "progress"
         progress = ProgressRun(self.cluster)
         progress.start()
@@ -265,7 +265,7 @@ class Simulation:
             progress.freeze_random_graph()
         progress.finish()
 
-    def _liveness(self) -> None:
+    def _run_liveness_phase(self) -> None:
         self.phase = "liveness"
         plan = self.plan
         cluster = self.cluster
@@ -297,7 +297,7 @@ class Simulation:
         if self.transacting is not None:
             self.transacting.end(limit)
         self.workforce.finish(limit)
-        self._judge()
+        self._run_final_checks()
 
     def _why_not_recovered(self) -> str:
         """Return why the cluster has not recovered, or an empty string if it has."""
@@ -325,12 +325,12 @@ class Simulation:
                     return (
                         f"{where}: last {raft.last_index} persisted {raft.persisted_index} commit {raft.commit_index}"
                     )
-                history = self.cluster.checker.histories.of(group_id)
+                history = self.cluster.checker.histories.for_group(group_id)
                 is_lost = replica.end_chain == CHAIN_LOST  # Another replica may have got the entry back.
                 end = history.chains[raft.last_index] if is_lost else replica.end_chain, raft.last_index
                 if ends.setdefault(group_id, end) != end:
                     return f"{where} differs from another replica"
-        if unwell := self.members.unwell():
+        if unwell := self.members.unrecovered_reason():
             return unwell
         if len(versions) > 1:
             return f"the nodes have different metadata versions: {sorted(versions)}"
@@ -350,10 +350,12 @@ class Simulation:
                     async with client.producer(topic, acks=Acks.ALL) as producer:
                         for partition in range(partitions):
                             value = f"last:{topic}:{partition}".encode()
-                            send = task.oracle.sending(value, Partition(topic, partition), Acks.ALL)
+                            send = task.oracle.begin_send(value, Partition(topic, partition), Acks.ALL)
                             while send.answer is Answer.PENDING:
                                 try:
-                                    task.oracle.sent(send, await producer.send(value, partition=partition))
+                                    task.oracle.note_send_succeeded(
+                                        send, await producer.send(value, partition=partition)
+                                    )
                                 except OverflowDropped:
                                     await asyncio.sleep(0.05)  # until workers have freed capacity
 
@@ -362,7 +364,7 @@ class Simulation:
 
     # -- the verdict -------------------------------------------------------------------------------------------------
 
-    def _judge(self) -> None:
+    def _run_final_checks(self) -> None:
         self.phase = "final read"
         cluster = self.cluster
         oracle = self.cluster.checker.oracle
@@ -376,9 +378,9 @@ class Simulation:
 
         # An injected write failure may have hit one of the last writes.
         cluster.expect_well(60_000_000, self._why_not_recovered, "the cluster has not recovered after the last clients")
-        for node_core in cluster.assemblies:
+        for node_core in cluster.node_cores:
             node_core.keep_everything()  # the final read is checked as a whole
-        self.workforce.rest()
+        self.workforce.disable_retention()
         cluster.expect_well(
             60_000_000, self._why_not_recovered, "the cluster has not recovered before the final read"
         )  # a trim may be in progress
@@ -391,12 +393,12 @@ class Simulation:
         cluster.expect_well(60_000_000, self._why_not_recovered, "the cluster has not recovered after the final read")
         self._read_logs(final)
         self.workforce.complete(final)
-        cluster.checker.full()
+        cluster.checker.check_all_replicas()
         pending = [send for send in oracle.sends.values() if send.answer is Answer.PENDING]
         if pending:
             raise RecoveryTimeout(f"{len(pending)} sends were never answered, the first is {pending[0].value!r}")
         for invariant in cluster.checker.invariants:
-            invariant.final(final)
+            invariant.check_final(final)
 
     def _read_logs(self, final: Final) -> None:
         """Read each replica's log, preceded by the entries that it has deleted, because checks need the whole log."""
@@ -405,7 +407,7 @@ class Simulation:
             for key in self.plan.partitions:
                 replica = node.core.replicas.group(topics[key.topic].partitions[key.number].group)
                 if replica is not None:
-                    history = self.cluster.checker.histories.of(replica.id)
+                    history = self.cluster.checker.histories.for_group(replica.id)
                     start = replica.row.raft_start
                     last = replica.node.last_index
                     with node.store.intact():
@@ -418,7 +420,7 @@ class Simulation:
             read = final.read[key]
             # A record may be removed after it was read.
             before = min([start_offset, *(offset for offset, _, _ in read[:1])])
-            given_up = final.oracle.record.given_up.get(named(key), set()) - {offset for offset, _, _ in read}
+            given_up = final.oracle.record.given_up.get(partition_name(key), set()) - {offset for offset, _, _ in read}
             gone = [record for record in records(final.logs[key][0]) if record[0] < before or record[0] in given_up]
             final.read[key] = list(heapq.merge(gone, read, key=itemgetter(0)))
 
@@ -430,7 +432,9 @@ class Simulation:
         self._tasks.append((process, task))
         return task
 
-    def _thin(self, name: str, plan: StubClientPlan, call: Callable[..., Coroutine[Any, Any, None]]) -> None:
+    def _start_stub_client(
+        self, name: str, plan: StubClientPlan, call: Callable[..., Coroutine[Any, Any, None]]
+    ) -> None:
         process, client = self.cluster.client(name)
         channels = [SimChannel(self.cluster.network, process, NodeId(node)) for node in self.cluster.nodes]
         task = self._task(process, client, name, 2)
@@ -441,7 +445,7 @@ class Simulation:
         task = self._task(process, client, name, 1)
 
         async def whole() -> None:
-            await workload.until_done(client.__aenter__)
+            await workload.retry_until_done(client.__aenter__)
             await work(task)
 
         spawned = self.cluster.spawn(process, whole())

@@ -7,7 +7,15 @@ from pathlib import Path
 
 import pytest
 
-from raftmq.common.auth.access_keys import READ_EVERY_S, Seeds, UnknownKey, new_key_id, new_seed, secret_of, seeds_in
+from raftmq.common.auth.access_keys import (
+    READ_EVERY_S,
+    Seeds,
+    UnknownKey,
+    derive_secret,
+    new_key_id,
+    new_seed,
+    parse_seeds,
+)
 from raftmq.common.auth.authentication import Authenticator
 from raftmq.common.auth.scram import make_verifiers
 from raftmq.core.metadata import events, feature_gates
@@ -54,7 +62,7 @@ class NodeWithKeys:
         name, seed = await self.node.seeds.for_new_keys()
         key = AccessKeyMade(new_key_id(), user, name, 1)
         self.apply(*make_key(self.image, key))
-        return key.key_id, secret_of(seed, key.key_id, user)
+        return key.key_id, derive_secret(seed, key.key_id, user)
 
     async def user(self, key_id: str, secret: str, address: str = HERE) -> str:
         return (await self.node.by_access_key(key_id, address, secret.__eq__)).name
@@ -66,8 +74,8 @@ def keyed(tmp_path: Path) -> NodeWithKeys:
 
 
 def test_access_key_secret_derivation_is_stable_across_releases() -> None:
-    ((name, seed),) = seeds_in(b"# a remark\r\n" + b"0f" * 32 + b" \r\ntoo short\n").items()
-    assert (name, secret_of(seed, "RMQK1", "billing")) == (
+    ((name, seed),) = parse_seeds(b"# a remark\r\n" + b"0f" * 32 + b" \r\ntoo short\n").items()
+    assert (name, derive_secret(seed, "RMQK1", "billing")) == (
         "908ed5d837a09d80",
         "UPYKPIYTKUKBPJRTZB5HE22MESBUE7GHDPBPKNPL",
     )
@@ -108,9 +116,13 @@ async def test_access_key_secret_is_not_stored_in_metadata_and_cannot_be_verifie
     keyed: NodeWithKeys,
 ) -> None:
     key = await keyed.add()
-    stored, (seed,) = events.encode(keyed.log), seeds_in(keyed.file.read_bytes()).values()
+    stored, (seed,) = events.encode(keyed.log), parse_seeds(keyed.file.read_bytes()).values()
     assert not any(secret in stored for secret in (key[1].encode(), seed, seed.hex().encode()))
-    assert feature_gates.needed_for(keyed.log[0]) == feature_gates.needed_for(*withdraw_key(keyed.image, key[0])) == 12
+    assert (
+        feature_gates.required_version(keyed.log[0])
+        == feature_gates.required_version(*withdraw_key(keyed.image, key[0]))
+        == 12
+    )
     keyed.write(new_seed())
     with pytest.raises(Unavailable, match="this node lacks the seed"):
         await keyed.user(*key)

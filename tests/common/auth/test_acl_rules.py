@@ -15,7 +15,7 @@ from raftmq.common.auth.acl_rules import (
     Rule,
     Rules,
     all_rules,
-    names,
+    operation_names,
     rights,
     with_rules,
 )
@@ -182,7 +182,7 @@ def test_acl_decision_cache_is_bounded_and_cleared_when_rules_change() -> None:
 
 
 def test_acl_operation_mask_converts_to_names() -> None:
-    assert names(READ | WRITE | DESCRIBE) == ["read", "write", "describe"]
+    assert operation_names(READ | WRITE | DESCRIBE) == ["read", "write", "describe"]
 
 
 @pytest.mark.parametrize("name", ["team/billing", "prices@eu", "daily report", "büro", "shop:*", "*"])

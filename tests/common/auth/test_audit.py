@@ -39,9 +39,9 @@ def rejection(caller: str, resource: str = "topic orders") -> AuditEvent:
 def test_audit_line_records_caller_address_method_and_outcome(tmp_path: Path, clock: Clock) -> None:
     log = AuditLog(tmp_path, 1, now=clock)
     token = client_address.set("ipv4:10.0.0.7:53120")
-    log.changed(AuditEvent(Caller.user("ops"), "Admin.CreateTopic", ["topic orders"], "OK"))
+    log.log_change(AuditEvent(Caller.user("ops"), "Admin.CreateTopic", ["topic orders"], "OK"))
     client_address.reset(token)
-    log.refused(AuditEvent(ANONYMOUS, "Broker.GetMetadata", [], "UNAUTHENTICATED"))
+    log.log_denial(AuditEvent(ANONYMOUS, "Broker.GetMetadata", [], "UNAUTHENTICATED"))
     log.close()
     first, second = lines(tmp_path)
     assert first == {
@@ -62,7 +62,7 @@ def test_failed_login_is_audited_with_its_address(tmp_path: Path, clock: Clock) 
 
 def test_resource_name_cannot_inject_an_audit_line(tmp_path: Path, clock: Clock) -> None:
     log = AuditLog(tmp_path, 1, now=clock)
-    log.refused(rejection("billing", 'topic a"}\n{"caller": "admin"}\u2028' + "x" * 1_000))
+    log.log_denial(rejection("billing", 'topic a"}\n{"caller": "admin"}\u2028' + "x" * 1_000))
     log.close()
     (line,) = lines(tmp_path)
     assert line["caller"] == "billing"
@@ -72,10 +72,10 @@ def test_resource_name_cannot_inject_an_audit_line(tmp_path: Path, clock: Clock)
 def test_audit_log_rate_limits_denials_per_caller(tmp_path: Path, clock: Clock) -> None:
     log = AuditLog(tmp_path, 1, now=clock)
     for _ in range(1_000):
-        log.refused(rejection("billing"))
-    log.refused(rejection("other"))
+        log.log_denial(rejection("billing"))
+    log.log_denial(rejection("other"))
     clock.now += timedelta(seconds=1)
-    log.refused(rejection("billing"))
+    log.log_denial(rejection("billing"))
     log.close()
     found = lines(tmp_path)
     assert [line["caller"] for line in found] == ["billing"] * DENIALS_PER_S + ["other", "billing"]
@@ -87,7 +87,7 @@ def test_audit_log_rotates_and_deletes_old_files(tmp_path: Path, clock: Clock, m
     monkeypatch.setattr(audit, "FILES", 3)
     log = AuditLog(tmp_path, 1, now=clock)
     for number in range(100):
-        log.changed(rejection(str(number)))
+        log.log_change(rejection(str(number)))
     log.close()
     assert sorted(path.name for path in tmp_path.iterdir()) == [FILE, f"{FILE}.1", f"{FILE}.2"]
     assert lines(tmp_path)[-1]["caller"] == "99"
@@ -98,6 +98,6 @@ def test_unwritable_audit_log_neither_raises_nor_prints(
     tmp_path: Path, clock: Clock, capfd: pytest.CaptureFixture[str]
 ) -> None:
     log = AuditLog(tmp_path / "missing", 1, clock)
-    log.changed(rejection("billing"))
+    log.log_change(rejection("billing"))
     log.close()
     assert capfd.readouterr() == ("", "")

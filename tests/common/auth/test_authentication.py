@@ -51,7 +51,7 @@ def cluster() -> Cluster:
 async def sign_in(node: Authenticator, name: str = "billing", password: str = "right", address: str = HERE) -> str:
     """The ``authorization`` for later calls."""
     client = ClientExchange("SCRAM-SHA-256", name, password)
-    challenge, finish = node.begin("SCRAM-SHA-256", client.first(), address)
+    challenge, finish = node.begin("SCRAM-SHA-256", client.first_message(), address)
     signature, signed_in = await finish(client.proof(challenge))
     client.finish(signature)
     return f"Bearer {signed_in.token}"
@@ -74,7 +74,7 @@ async def test_login_token_is_valid_on_every_node_until_the_users_password_chang
     assert await name(first, session) == "billing"
     cluster.apply(set_user(cluster.image, "billing", OTHER, b"", is_known=True))
     for node in (first, cluster.node()):
-        assert node.recall(session) is None
+        assert node.cached_caller(session) is None
         with pytest.raises(Unauthenticated, match="the session has ended: its user has logged out"):
             await name(node, session)
 
@@ -110,7 +110,7 @@ async def test_logout_revokes_that_login_token_on_every_node_and_keeps_the_users
     cluster.now += 1
     second = await sign_in(node)
     assert [await name(one, first) for one in (node, other)] == ["billing"] * 2
-    session = node.session(first.removeprefix("Bearer "))
+    session = node.verify_session(first.removeprefix("Bearer "))
     cluster.apply(end_session(cluster.image, session.name, session.expires_s, int(cluster.now)))
     for one in (node, other, cluster.node()):
         with pytest.raises(Unauthenticated, match="the session has ended: its user has logged out"):
@@ -123,7 +123,7 @@ async def test_login_immediately_after_logout_gets_a_valid_session(cluster: Clus
     for _ in range(3):
         session = await sign_in(node)
         assert await name(node, session) == "billing"
-        known = node.session(session.removeprefix("Bearer "))
+        known = node.verify_session(session.removeprefix("Bearer "))
         cluster.apply(end_session(cluster.image, known.name, known.expires_s, int(cluster.now)))
 
 
@@ -147,7 +147,7 @@ async def test_login_token_is_rejected_as_expired_after_its_lifetime(cluster: Cl
     cluster.now += LIFETIME_S - 1
     assert await name(node, session) == "billing"
     cluster.now += 1
-    assert node.recall(session) is None
+    assert node.cached_caller(session) is None
     with pytest.raises(Unauthenticated, match="the session has expired"):
         await name(node, session)
 

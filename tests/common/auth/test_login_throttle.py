@@ -34,7 +34,7 @@ def test_failed_logins_from_one_address_do_not_throttle_other_addresses() -> Non
 
 def test_password_guessing_from_many_addresses_throttles_all_but_the_users_known_addresses() -> None:
     guesses = Guesses()
-    guesses.limits.succeeded("billing", "10.9.9.9")
+    guesses.limits.note_success("billing", "10.9.9.9")
     assert sum(guesses.fail("billing", f"10.0.{n // 250}.{n % 250}") for n in range(1000)) == 50
     guesses.limits.check("billing", "10.9.9.9")
     guesses.limits.check("other", "10.8.8.8")
@@ -46,7 +46,7 @@ def test_password_guessing_from_many_addresses_throttles_all_but_the_users_known
 
 def test_failed_logins_are_throttled_even_from_an_address_with_an_earlier_successful_login() -> None:
     guesses = Guesses()
-    guesses.limits.succeeded("billing", "10.0.0.1")
+    guesses.limits.note_success("billing", "10.0.0.1")
     assert sum(guesses.fail("billing", "10.0.0.1") for _ in range(1000)) == 10
 
 

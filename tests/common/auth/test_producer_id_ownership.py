@@ -29,8 +29,8 @@ class Cluster:
 
 async def test_producer_id_is_usable_only_by_its_owner_on_every_node() -> None:
     cluster = Cluster()
-    first = await cluster.owners.own(BILLING, 7)
-    assert first + 1 == await cluster.owners.own(BILLING, 8)
+    first = await cluster.owners.tag_with_owner(BILLING, 7)
+    assert first + 1 == await cluster.owners.tag_with_owner(BILLING, 8)
     assert first < 2**53
     for producer in (first, first + 1_000):
         cluster.owners.check(BILLING, producer, "f")
@@ -41,11 +41,11 @@ async def test_producer_id_is_usable_only_by_its_owner_on_every_node() -> None:
 
 async def test_producer_id_allocated_on_an_older_cluster_version_has_no_owner_and_any_user_may_use_it() -> None:
     cluster = Cluster(error=ClusterTooOld("7"))
-    assert await cluster.owners.own(BILLING, 7) == 7
+    assert await cluster.owners.tag_with_owner(BILLING, 7) == 7
     cluster.owners.check(OTHER, 7, "f")
 
 
 async def test_producer_id_owner_check_raises_not_ready_until_the_cluster_secret_is_known() -> None:
-    first = await Cluster().owners.own(BILLING, 7)
+    first = await Cluster().owners.tag_with_owner(BILLING, 7)
     with pytest.raises(NotReady):
         Cluster().owners.check(BILLING, first, "f")

@@ -13,7 +13,7 @@ from raftmq.common.auth.scram import (
     ScramError,
     ServerExchange,
     Verifier,
-    decoy,
+    decoy_verifier,
     make_verifier,
     make_verifiers,
     matches,
@@ -26,8 +26,8 @@ SERVER_NONCE = "%hvYDpWUa2RaTCAfuxFIlj)hNlF$k0"
 
 def test_scram_exchange_matches_the_rfc_7677_example() -> None:
     client = ClientExchange("SCRAM-SHA-256", "user", "pencil", CLIENT_NONCE)
-    assert client.first() == b"n,,n=user,r=rOprNGfwEbeRWgbNEkqO"
-    server = ServerExchange("SCRAM-SHA-256", client.first())
+    assert client.first_message() == b"n,,n=user,r=rOprNGfwEbeRWgbNEkqO"
+    server = ServerExchange("SCRAM-SHA-256", client.first_message())
     assert server.user == "user"
     challenge = server.challenge(make_verifier("SCRAM-SHA-256", "pencil", SALT, 4096), SERVER_NONCE)
     nonce = (CLIENT_NONCE + SERVER_NONCE).encode()
@@ -41,7 +41,7 @@ def test_scram_exchange_matches_the_rfc_7677_example() -> None:
 
 def sign_in(mechanism: str, name: str, password: str, verifier: Verifier) -> bool:
     client = ClientExchange(mechanism, name, password)
-    server = ServerExchange(mechanism, client.first())
+    server = ServerExchange(mechanism, client.first_message())
     assert server.user == name
     signature = server.finish(client.proof(server.challenge(verifier)))
     if signature is not None:
@@ -67,17 +67,17 @@ def test_scram_verifiers_have_distinct_salts_and_hide_secrets_in_repr() -> None:
 
 
 def test_fake_scram_credentials_for_an_unknown_user_have_a_stable_salt_and_look_like_real_ones() -> None:
-    first, second = (decoy("SCRAM-SHA-512", "nobody", b"of the cluster") for _ in range(2))
+    first, second = (decoy_verifier("SCRAM-SHA-512", "nobody", b"of the cluster") for _ in range(2))
     known = make_verifier("SCRAM-SHA-512", "secret")
-    assert first.salt == second.salt != decoy("SCRAM-SHA-512", "nobody2", b"of the cluster").salt
-    assert decoy("SCRAM-SHA-512", "nobody", b"of another").salt != first.salt
+    assert first.salt == second.salt != decoy_verifier("SCRAM-SHA-512", "nobody2", b"of the cluster").salt
+    assert decoy_verifier("SCRAM-SHA-512", "nobody", b"of another").salt != first.salt
     assert (len(first.salt), first.iterations) == (len(known.salt), known.iterations)
     assert not sign_in("SCRAM-SHA-512", "nobody", "", first)
 
 
 def test_scram_client_rejects_a_wrong_server_signature() -> None:
     client = ClientExchange("SCRAM-SHA-256", "billing", "right")
-    impostor = ServerExchange("SCRAM-SHA-256", client.first())
+    impostor = ServerExchange("SCRAM-SHA-256", client.first_message())
     client.proof(impostor.challenge(make_verifier("SCRAM-SHA-256", "guessed")))
     with pytest.raises(ScramError, match="the server's signature is invalid"):
         client.finish(b"v=" + base64.b64encode(bytes(32)))
@@ -98,7 +98,7 @@ def test_scram_accepts_the_doubled_nonce_of_librdkafka_before_2_6_1() -> None:
     server = ServerExchange("SCRAM-SHA-256", b"n,,n=billing,r=half")
     challenge = server.challenge(verifier)
     last = b"c=biws,r=half" + challenge.partition(b",")[0].removeprefix(b"r=")
-    client_key, _ = scram._keys("SCRAM-SHA-256", scram._salted("SCRAM-SHA-256", "right", verifier.salt, 4096))
+    client_key, _ = scram._keys("SCRAM-SHA-256", scram._salted_password("SCRAM-SHA-256", "right", verifier.salt, 4096))
     auth_message = b",".join((b"n=billing,r=half", challenge, last))
     signature = scram._mac("SCRAM-SHA-256", verifier.stored_key, auth_message)
     proof = last + b",p=" + base64.b64encode(scram._xor(client_key, signature))
@@ -109,7 +109,7 @@ def test_scram_accepts_the_doubled_nonce_of_librdkafka_before_2_6_1() -> None:
 
 def test_scram_rejects_messages_with_a_wrong_nonce_or_parameters() -> None:
     client = ClientExchange("SCRAM-SHA-256", "billing", "right")
-    server = ServerExchange("SCRAM-SHA-256", client.first())
+    server = ServerExchange("SCRAM-SHA-256", client.first_message())
     challenge = server.challenge(make_verifier("SCRAM-SHA-256", "right", iterations=4096))
     for changed in (b"r=other" + challenge[2:], challenge.replace(b"i=4096", b"i=1"), challenge[:10], b"", b"e=no"):
         with pytest.raises(ScramError):
@@ -124,7 +124,7 @@ def test_scram_proof_with_any_flipped_bit_is_rejected() -> None:
     """It causes neither a login nor another kind of error."""
     verifier = make_verifier("SCRAM-SHA-256", "right", iterations=4096)
     client = ClientExchange("SCRAM-SHA-256", "billing", "right")
-    server = ServerExchange("SCRAM-SHA-256", client.first())
+    server = ServerExchange("SCRAM-SHA-256", client.first_message())
     proof = client.proof(server.challenge(verifier))
     for at in range(len(proof) - 2):  # the last characters have two bits that say nothing
         for bit in range(8):

@@ -221,5 +221,5 @@ async def test_openid_session_gets_its_groups_from_the_issuer_config_of_the_node
 
 def test_openid_login_token_still_decodes_on_a_node_without_that_issuer_configured(nodes: Nodes) -> None:
     signed_in = nodes.accepting(issuer=GROUPS).sign_in_by_openid(member(), "issuer", 3600)
-    session = nodes.accepting().session(signed_in.token)
+    session = nodes.accepting().verify_session(signed_in.token)
     assert (session.name, session.expires_s) == ("ada", signed_in.expires_s)

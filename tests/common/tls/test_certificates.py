@@ -154,8 +154,8 @@ def test_expiry_monitor_tracks_each_clients_longest_valid_certificate_and_ignore
 ) -> None:
     watch = CertificateWatch()
     for user, days in (("renewed", 2), ("renewed", 300), ("renewed", 3), ("expiring", 5), ("short-lived", 1)):
-        watch.saw_pem(user, authority.issue(user, (), Use.CLIENT, days).certificate)
-    watch.saw_pem("node 1", node_pems(authority, 1).certificate)
+        watch.note_pem(user, authority.issue(user, (), Use.CLIENT, days).certificate)
+    watch.note_pem("node 1", node_pems(authority, 1).certificate)
     days_left = {user: round((at_s - datetime.now(UTC).timestamp()) / 86_400) for user, at_s in watch.clients().items()}
     assert days_left == {"expiring": 5, "renewed": 300}
 

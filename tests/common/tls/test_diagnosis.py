@@ -16,7 +16,7 @@ from grpc import aio
 
 import raftmq
 from raftmq.common.tls.certificate_authority import Authority, Use
-from raftmq.common.tls.diagnosis import obstacle
+from raftmq.common.tls.diagnosis import find_tls_problem
 from raftmq.errors import TlsFailed, WrongPort
 
 from .files import write_client
@@ -80,7 +80,7 @@ async def test_port_that_closes_silently_is_not_diagnosed_as_the_wrong_port() ->
     server = await asyncio.get_running_loop().create_server(_ProxyWithoutBackend, "127.0.0.1", 0)
     async with server:
         port = server.sockets[0].getsockname()[1]
-        assert await asyncio.to_thread(obstacle, "127.0.0.1", port, None) == ""
+        assert await asyncio.to_thread(find_tls_problem, "127.0.0.1", port, None) == ""
 
 
 @pytest.mark.parametrize(

@@ -54,7 +54,7 @@ class Log:
         return result
 
     def assigned(self, member_id: str) -> set[int]:
-        return {one.partition for one in self.group.assigned(member_id)}
+        return {one.partition for one in self.group.assigned_partitions(member_id)}
 
     def revoking(self, member_id: str) -> set[int]:
-        return {one.partition for one in self.group.revoking(member_id)}
+        return {one.partition for one in self.group.partitions_to_revoke(member_id)}

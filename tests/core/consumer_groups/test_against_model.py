@@ -22,7 +22,7 @@ from tests.states import restarted
 pytestmark = pytest.mark.extended
 
 TOPICS = (TopicMetadata("orders", 7, 5), TopicMetadata("bills", 8, 2))
-PARTITIONS = [key for topic in TOPICS for key in topic.every()]
+PARTITIONS = [key for topic in TOPICS for key in topic.all_partitions()]
 
 
 class MemberView:
@@ -67,7 +67,7 @@ class GroupAgainstModel(RuleBasedStateMachine):
         member = self.known[name]
         if member.is_alive:
             member.epoch = self.log.group.epoch
-            member.reads |= set(self.log.group.assigned(name))
+            member.reads |= set(self.log.group.assigned_partitions(name))
 
     @rule(name=members, arrives=st.booleans())
     def stop_and_confirm(self, name: str, arrives: bool) -> None:
@@ -76,8 +76,8 @@ class GroupAgainstModel(RuleBasedStateMachine):
         if not member.is_alive:
             return
         self.hear(name)
-        keeps = set(self.log.group.assigned(name))
-        gives_up = tuple(sorted((member.reads | set(self.log.group.revoking(name))) - keeps))
+        keeps = set(self.log.group.assigned_partitions(name))
+        gives_up = tuple(sorted((member.reads | set(self.log.group.partitions_to_revoke(name))) - keeps))
         member.reads &= keeps
         self.delayed.append((name, ConfirmRevocation(name, member.epoch, gives_up)))
         if arrives:
@@ -85,7 +85,7 @@ class GroupAgainstModel(RuleBasedStateMachine):
 
     @rule(
         name=members,
-        partition=st.sampled_from([key for topic in TOPICS for key in topic.every()]),
+        partition=st.sampled_from([key for topic in TOPICS for key in topic.all_partitions()]),
         arrives=st.booleans(),
     )
     def commit(self, name: str, partition: TopicPartition, arrives: bool) -> None:
@@ -139,7 +139,7 @@ class GroupAgainstModel(RuleBasedStateMachine):
         if group is None:
             return
         read = {name for member in group.members.values() for name in member.topics}
-        wanted = {key for topic in TOPICS if topic.name in read for key in topic.every()}
+        wanted = {key for topic in TOPICS if topic.name in read for key in topic.all_partitions()}
         assert group.target.keys() == wanted
         assert group.owners.keys() >= wanted
 
@@ -167,4 +167,4 @@ TestStorm.settings = settings(max_examples=60, stateful_step_count=40, deadline=
 def test_member_is_assigned_only_topics_it_subscribes_to() -> None:
     log = Log()
     log.do(Join(joining("a", TOPICS[1]).member, None, TOPICS))
-    assert {key.topic_id for key in log.group.assigned("a")} == {8}
+    assert {key.topic_id for key in log.group.assigned_partitions("a")} == {8}

@@ -67,7 +67,7 @@ def test_every_assignor_gives_all_partitions_to_subscribers_evenly(
     by_name = {topic.name: topic for topic in topics}
     names = {topic.topic_id: topic.name for topic in topics}
     read = {name for one in then for name in one.topics}
-    assert after.keys() == {key for name in read for key in by_name[name].every()}
+    assert after.keys() == {key for name in read for key in by_name[name].all_partitions()}
     readers = {one.member_id: one for one in then}
     for key, owner in after.items():
         is_by_topic = assignor is Assignor.RANGE
@@ -112,7 +112,7 @@ def test_range_assignor_gives_consecutive_ranges_to_static_members_first() -> No
     static = [replace(member(name, *NAMES), instance_id=instance) for name, instance in (("y", "2"), ("z", "1"))]
     topics = [topic("apples", 5), topic("bananas", 5), topic("cherries", 3)]
     assigned = assign(Assignor.RANGE, [member("a", "apples", "bananas"), *static], topics, {})
-    assert ["".join(assigned[key] for key in one.every()) for one in topics] == ["zzyya", "zzyya", "zzy"]
+    assert ["".join(assigned[key] for key in one.all_partitions()) for one in topics] == ["zzyya", "zzyya", "zzy"]
 
 
 def test_uniform_assignor_ignores_the_previous_assignment() -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from raftmq.common.ids import Offset
 from raftmq.core.consumer_groups.commands import Commit, DeleteGroup
-from raftmq.core.consumer_groups.retention_offsets import LEFT, NOBODY, Consumers, consumers_of, joined
+from raftmq.core.consumer_groups.retention_offsets import LEFT, NOBODY, Consumers, consumers_of, merge_progress
 from raftmq.core.consumer_groups.types import Position, TopicPartition
 from tests.core.consumer_groups.build import ORDERS, Log, joining, key
 
@@ -57,7 +57,7 @@ def test_deleted_group_does_not_hold_back_retention() -> None:
 
 
 def test_retention_merges_group_offsets_from_two_coordinators_by_keeping_the_lower_one() -> None:
-    assert joined(NOBODY, NOBODY) == NOBODY
-    assert joined(Consumers(4, False, "a"), Consumers(None, True)) == Consumers(4, True, "a")
-    assert joined(Consumers(4, True, "a"), Consumers(2, False, "b")) == Consumers(2, True, "b")
-    assert joined(Consumers(4, False, "b"), Consumers(4, False, "a")) == Consumers(4, False, "b")
+    assert merge_progress(NOBODY, NOBODY) == NOBODY
+    assert merge_progress(Consumers(4, False, "a"), Consumers(None, True)) == Consumers(4, True, "a")
+    assert merge_progress(Consumers(4, True, "a"), Consumers(2, False, "b")) == Consumers(2, True, "b")
+    assert merge_progress(Consumers(4, False, "b"), Consumers(4, False, "a")) == Consumers(4, False, "b")

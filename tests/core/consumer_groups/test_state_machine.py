@@ -168,16 +168,16 @@ def test_assignment_follows_topic_creation_and_deletion() -> None:
     log = Log()
     wish = joining("a", ORDERS, TopicMetadata("bills", 8, 2))
     log.do(commands.Join(wish.member, None, (ORDERS,)))
-    assert len(log.group.assigned("a")) == 4, "a topic that does not exist yet is waited for"
+    assert len(log.group.assigned_partitions("a")) == 4, "a topic that does not exist yet is waited for"
     log.do(TopicsChanged(wish.facts, ()))
-    assert len(log.group.assigned("a")) == 6
+    assert len(log.group.assigned_partitions("a")) == 6
     log.do(commit("a", 2, 1, 9))
     log.do(TopicsChanged(wish.facts[1:], (ORDERS.topic_id,)))
-    assert log.group.assigned("a") == (key(0, 8), key(1, 8))
+    assert log.group.assigned_partitions("a") == (key(0, 8), key(1, 8))
     assert log.group.offsets == {}
     again = TopicMetadata("orders", 9, 1)
     log.do(TopicsChanged((again, wish.facts[1]), ()))
-    assert log.group.assigned("a") == (key(0, 8), key(1, 8), key(0, 9)), "another topic of the same name"
+    assert log.group.assigned_partitions("a") == (key(0, 8), key(1, 8), key(0, 9)), "another topic of the same name"
 
 
 def test_topic_can_be_deleted_while_its_partitions_are_being_revoked() -> None:
@@ -185,10 +185,10 @@ def test_topic_can_be_deleted_while_its_partitions_are_being_revoked() -> None:
     bills = TopicMetadata("bills", 8, 1)
     log.do(joining("a", ORDERS, bills))
     log.do(joining("a", ORDERS))
-    assert log.group.revoking("a") == (key(0, bills.topic_id),)
+    assert log.group.partitions_to_revoke("a") == (key(0, bills.topic_id),)
     late = ConfirmRevocation("a", log.group.epoch, (key(0, bills.topic_id),))
     assert log.apply(TopicsChanged((ORDERS,), (bills.topic_id,)), late) == [None, None]
-    assert log.group.revoking("a") == ()
+    assert log.group.partitions_to_revoke("a") == ()
     assert log.assigned("a") == {0, 1, 2, 3}
 
 
@@ -207,7 +207,7 @@ def test_changing_the_subscription_revokes_the_old_topics_partitions() -> None:
     log = Log()
     log.do(joining("a"))
     log.do(joining("a", TopicMetadata("bills", 8, 1)))
-    assert (log.group.assigned("a"), log.revoking("a")) == ((key(0, 8),), {0, 1, 2, 3})
+    assert (log.group.assigned_partitions("a"), log.revoking("a")) == ((key(0, 8),), {0, 1, 2, 3})
     log.do(ConfirmRevocation("a", 2, tuple(key(n) for n in range(4))))
     assert log.revoking("a") == set()
 

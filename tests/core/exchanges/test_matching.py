@@ -49,7 +49,7 @@ def fitting(kind: ExchangeKind, bindings: Sequence[Binding], key: str, headers: 
     for name, value in headers:
         by_name.setdefault(name, []).append(value)
     matcher = Matcher(ExchangeRecord("x", kind, bindings=tuple(bindings)))
-    return [binding.topic for binding in matcher.fitting(key, by_name)]
+    return [binding.topic for binding in matcher.matching_bindings(key, by_name)]
 
 
 @pytest.mark.parametrize(

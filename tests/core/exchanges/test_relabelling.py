@@ -55,4 +55,4 @@ def test_sns_metadata_on_an_exchange_is_exempt_from_the_size_limit_and_needs_clu
         relabel_exchange(IMAGE, "e", "old", long)
     assert relabel_exchange(IMAGE, "e", "old", SNS + long)
     newer = BindingAdded("e", Binding(exchange="e", label=SNS)), ExchangeRelabelled("e", "")
-    assert [feature_gates.needed_for(event) for event in (BindingAdded("e", OLD), *newer)] == [11, 12, 12]
+    assert [feature_gates.required_version(event) for event in (BindingAdded("e", OLD), *newer)] == [11, 12, 12]

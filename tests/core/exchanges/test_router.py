@@ -146,8 +146,8 @@ def test_publish_from_another_protocol_is_rejected_if_it_would_reach_an_sns_subs
         exchange("in", to_topic("x"), to_exchange("sns", "orders"), kind=DIRECT),
         exchange("sns", to_topic("y"), Binding(topic="z", label=f"{SNS}{{}}")),
     )
-    assert routing.route("in", "").unless_refused().topics == ("x",)
+    assert routing.route("in", "").raise_if_refused().topics == ("x",)
     refused = routing.route("in", "orders")
     assert (refused.topics, len(refused.steps[1].bindings)) == ((), 2)
     with pytest.raises(PreconditionFailed, match="routes to an SNS subscription with a filter"):
-        refused.unless_refused()
+        refused.raise_if_refused()

@@ -22,7 +22,7 @@ def partition(image: MetadataImage) -> PartitionRecord:
 
 
 def draining(image: MetadataImage) -> OperationRecord:
-    return image.running()[-1]
+    return image.running_operations()[-1]
 
 
 @pytest.fixture
@@ -49,9 +49,11 @@ def test_node_decommission_waits_for_an_incoming_replica_move_then_moves_that_re
     moving: MetadataImage,
 ) -> None:
     image = drained(moving)
-    assert cluster_operations.left(image, draining(image)), "it is not over before that one has gone too"
+    assert cluster_operations.partitions_left_to_move(image, draining(image)), (
+        "it is not over before that one has gone too"
+    )
     assert not cluster_operations.next_moves(image, draining(image))
-    image = replayed(image, cluster_operations.moved(image, partition(image).group))
+    image = replayed(image, cluster_operations.complete_move(image, partition(image).group))
     (begun,) = next_moves(image)
     assert begun.source.node == TARGET
     assert begun.target.node in (1, 5)
@@ -59,10 +61,10 @@ def test_node_decommission_waits_for_an_incoming_replica_move_then_moves_that_re
 
 def test_a_node_is_not_removed_while_a_replica_is_being_moved_to_it(moving: MetadataImage) -> None:
     image = drained(moving)
-    image = replayed(image, cluster_operations.ended(image, draining(image).id, 3))
+    image = replayed(image, cluster_operations.end_operation(image, draining(image).id, 3))
     with pytest.raises(PreconditionFailed, match="holds or is receiving"):
         cluster_operations.remove_node(image, TARGET, 4)
-    image = replayed(image, cluster_operations.abandoned(image, partition(image).group))
+    image = replayed(image, cluster_operations.abandon_move(image, partition(image).group))
     assert cluster_operations.remove_node(image, TARGET, 5)
 
 

@@ -265,7 +265,7 @@ def test_redeclaring_an_exchange_with_different_metadata_keeps_the_original_meta
 
 def test_metadata_on_exchanges_and_bindings_requires_the_cluster_version_that_added_amqp() -> None:
     labelled = ExchangeDeclared("new", FANOUT, label="x"), BindingAdded("spare", Binding(topic="orders", label="x"))
-    assert [feature_gates.needed_for(event) for event in labelled] == [feature_gates.AMQP] * 2
+    assert [feature_gates.required_version(event) for event in labelled] == [feature_gates.AMQP] * 2
 
 
 @pytest.mark.parametrize("seed", range(10))

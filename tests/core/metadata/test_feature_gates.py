@@ -71,38 +71,38 @@ def nodes(*versions: int) -> MetadataImage:
     ],
 )
 def test_each_metadata_event_type_maps_to_its_minimum_cluster_version(event: Any, version: int) -> None:
-    assert feature_gates.needed_for(event) == version
+    assert feature_gates.required_version(event) == version
 
 
 def test_using_a_feature_that_all_nodes_support_first_raises_the_cluster_version() -> None:
     image = nodes(2, 2)
-    assert feature_gates.allowed(image, MEMBERS, [CREATED]) == [CREATED]
+    assert feature_gates.gate_events(image, MEMBERS, [CREATED]) == [CREATED]
     decided: list[Event] = [CREATED, EXCHANGE]
-    assert feature_gates.allowed(image, MEMBERS, decided) == [ClusterVersionRaised(2), *decided]
-    assert feature_gates.allowed(image.replay(ClusterVersionRaised(2)), MEMBERS, decided) == decided
+    assert feature_gates.gate_events(image, MEMBERS, decided) == [ClusterVersionRaised(2), *decided]
+    assert feature_gates.gate_events(image.replay(ClusterVersionRaised(2)), MEMBERS, decided) == decided
 
 
 def test_cluster_too_old_error_names_the_outdated_nodes() -> None:
     with pytest.raises(ClusterTooOld, match="which node 2, 3 does not support") as refused:
-        feature_gates.allowed(nodes(2, 1, 1), MEMBERS, [EXCHANGE])
+        feature_gates.gate_events(nodes(2, 1, 1), MEMBERS, [EXCHANGE])
     assert refused.value.metadata == {"nodes": "2, 3", "needed_version": "2", "cluster_version": "1"}
     assert not refused.value.retriable
-    assert feature_gates.allowed(nodes(2, 1, 1), MEMBERS, [CREATED]) == [CREATED]
+    assert feature_gates.gate_events(nodes(2, 1, 1), MEMBERS, [CREATED]) == [CREATED]
 
 
 def test_version_gated_feature_raises_not_ready_until_every_member_node_has_registered() -> None:
     with pytest.raises(NotReady, match="node 2 has yet to register"):
-        feature_gates.allowed(nodes(2), MEMBERS, [EXCHANGE])
-    assert not feature_gates.common(nodes(2), MEMBERS)
+        feature_gates.gate_events(nodes(2), MEMBERS, [EXCHANGE])
+    assert not feature_gates.common_version(nodes(2), MEMBERS)
 
 
 def test_cluster_version_rises_to_the_highest_that_all_nodes_support_and_never_falls() -> None:
-    assert not feature_gates.common(MetadataImage(), [])
-    assert not feature_gates.common(nodes(2, 1), MEMBERS)
-    assert feature_gates.common(nodes(2, 2), MEMBERS) == 2
-    assert not feature_gates.common(nodes(2, 2).replay(ClusterVersionRaised(2)), MEMBERS)
+    assert not feature_gates.common_version(MetadataImage(), [])
+    assert not feature_gates.common_version(nodes(2, 1), MEMBERS)
+    assert feature_gates.common_version(nodes(2, 2), MEMBERS) == 2
+    assert not feature_gates.common_version(nodes(2, 2).replay(ClusterVersionRaised(2)), MEMBERS)
     newer = feature_gates.CLUSTER_VERSION + 1
-    assert feature_gates.common(nodes(newer, newer), MEMBERS) == feature_gates.CLUSTER_VERSION
+    assert feature_gates.common_version(nodes(newer, newer), MEMBERS) == feature_gates.CLUSTER_VERSION
 
 
 # -- the way back ------------------------------------------------------------------------------------------------------
@@ -114,42 +114,42 @@ WINDOWS = {NodeId(1): DAY, NodeId(2): WEEK}
 
 def test_new_cluster_adopts_the_highest_cluster_version_its_nodes_support_without_a_waiting_period() -> None:
     image = nodes(6, 6)
-    assert feature_gates.hold(image, MEMBERS, WINDOWS, 0) is None
-    assert feature_gates.allowed(image, MEMBERS, [EXCHANGE]) == [ClusterVersionRaised(6), EXCHANGE]
+    assert feature_gates.upgrade_hold(image, MEMBERS, WINDOWS, 0) is None
+    assert feature_gates.gate_events(image, MEMBERS, [EXCHANGE]) == [ClusterVersionRaised(6), EXCHANGE]
 
 
 def test_cluster_version_is_not_raised_after_an_upgrade_until_the_downgrade_window_ends() -> None:
     upgraded = nodes(6, 6).replay(ClusterVersionRaised(5))
-    assert feature_gates.hold(upgraded, MEMBERS, WINDOWS, 0) == Hold(6, WEEK)
-    assert feature_gates.hold(upgraded, MEMBERS, WINDOWS, WEEK - 1) == Hold(6, 1)
-    assert feature_gates.hold(upgraded, MEMBERS, WINDOWS, WEEK) is None
+    assert feature_gates.upgrade_hold(upgraded, MEMBERS, WINDOWS, 0) == Hold(6, WEEK)
+    assert feature_gates.upgrade_hold(upgraded, MEMBERS, WINDOWS, WEEK - 1) == Hold(6, 1)
+    assert feature_gates.upgrade_hold(upgraded, MEMBERS, WINDOWS, WEEK) is None
     half = nodes(6, 5).replay(ClusterVersionRaised(5))
-    assert feature_gates.hold(half, MEMBERS, WINDOWS, 0) is None
+    assert feature_gates.upgrade_hold(half, MEMBERS, WINDOWS, 0) is None
 
 
 def test_cluster_version_is_not_auto_raised_while_a_node_opts_out_or_is_offline() -> None:
     upgraded = nodes(6, 6).replay(ClusterVersionRaised(5))
-    assert feature_gates.hold(upgraded, MEMBERS, WINDOWS | {NodeId(1): 0}, 9 * WEEK) == Hold(
+    assert feature_gates.upgrade_hold(upgraded, MEMBERS, WINDOWS | {NodeId(1): 0}, 9 * WEEK) == Hold(
         6, None, held_by=(NodeId(1),)
     )
     down = upgraded.replay(NodeFenced(NodeId(2)))
-    assert feature_gates.hold(down, MEMBERS, WINDOWS, 9 * WEEK) == Hold(6, None, away=(NodeId(2),))
+    assert feature_gates.upgrade_hold(down, MEMBERS, WINDOWS, 9 * WEEK) == Hold(6, None, away=(NodeId(2),))
 
 
 def test_feature_of_a_newer_cluster_version_is_rejected_while_a_downgrade_is_still_allowed() -> None:
     upgraded = nodes(6, 6).replay(ClusterVersionRaised(4))
     limited = QueueGroupSet(1, 1, "workers", QueueSettings(max_depth_records=1))
     with pytest.raises(ClusterTooOld, match="The cluster stays at 4 for now"):
-        feature_gates.allowed(upgraded, MEMBERS, [limited])
-    assert feature_gates.allowed(upgraded, MEMBERS, [EXCHANGE]) == [EXCHANGE]
+        feature_gates.gate_events(upgraded, MEMBERS, [limited])
+    assert feature_gates.gate_events(upgraded, MEMBERS, [EXCHANGE]) == [EXCHANGE]
 
 
 def test_operator_cannot_raise_the_cluster_version_beyond_node_support() -> None:
     upgraded = nodes(6, 6).replay(ClusterVersionRaised(5))
-    assert feature_gates.raised_to(6, upgraded, MEMBERS) == [ClusterVersionRaised(6)]
-    assert feature_gates.raised_to(5, upgraded, MEMBERS) == []
+    assert feature_gates.raise_version(6, upgraded, MEMBERS) == [ClusterVersionRaised(6)]
+    assert feature_gates.raise_version(5, upgraded, MEMBERS) == []
     with pytest.raises(ClusterTooOld, match="which node 1, 2 does not support"):
-        feature_gates.raised_to(7, upgraded, MEMBERS)
+        feature_gates.raise_version(7, upgraded, MEMBERS)
 
 
 # -- who holds it back -------------------------------------------------------------------------------------------------
@@ -157,41 +157,41 @@ def test_operator_cannot_raise_the_cluster_version_beyond_node_support() -> None
 
 def test_offline_node_still_limits_the_cluster_version() -> None:
     image = nodes(3, 2, 3).replay(NodeFenced(NodeId(2)))
-    assert feature_gates.common(image, MEMBERS) == 2
+    assert feature_gates.common_version(image, MEMBERS) == 2
     raised = image.replay(ClusterVersionRaised(2))
-    assert not feature_gates.common(raised, MEMBERS)
-    assert feature_gates.standing(raised, MEMBERS) == VersionStatus(2, 3, (NodeId(2),), ())
+    assert not feature_gates.common_version(raised, MEMBERS)
+    assert feature_gates.version_status(raised, MEMBERS) == VersionStatus(2, 3, (NodeId(2),), ())
 
 
 def test_removed_node_does_not_limit_the_cluster_version() -> None:
     members = [replica(1), replica(2), replica(3)]
     image = nodes(3, 3, 1)
-    assert not feature_gates.common(image, members)
+    assert not feature_gates.common_version(image, members)
     removed = image.replay(started(OperationKind.REMOVE_NODE, 3))
-    assert feature_gates.common(removed, members) == 3
-    assert feature_gates.standing(removed, members) == VersionStatus(1, 3, (), ())
+    assert feature_gates.common_version(removed, members) == 3
+    assert feature_gates.version_status(removed, members) == VersionStatus(1, 3, (), ())
 
 
 def test_cluster_version_is_limited_by_a_replacement_node_not_by_the_removed_node_with_its_id() -> None:
     removed = nodes(3, 3, 1).replay(started(OperationKind.REMOVE_NODE, 3))
     again = removed.replay(registration(3, id=NEW_DISK, max_cluster_version=2))
-    assert feature_gates.common(again, [*MEMBERS, NEW_DISK]) == 2
-    assert feature_gates.standing(again, [*MEMBERS, NEW_DISK]) == VersionStatus(1, 3, (NodeId(3),), ())
+    assert feature_gates.common_version(again, [*MEMBERS, NEW_DISK]) == 2
+    assert feature_gates.version_status(again, [*MEMBERS, NEW_DISK]) == VersionStatus(1, 3, (NodeId(3),), ())
 
 
 def test_cluster_version_is_not_raised_until_a_node_with_a_replaced_disk_registers_again() -> None:
     """The node's earlier version says nothing about the process that runs there now."""
     image = nodes(3, 3, 3).replay(started(OperationKind.REPAIR_NODE, 3, NEW_DISK))
-    assert not feature_gates.common(image, MEMBERS)
-    assert feature_gates.standing(image, MEMBERS) == VersionStatus(1, 3, (), (NodeId(3),))
+    assert not feature_gates.common_version(image, MEMBERS)
+    assert feature_gates.version_status(image, MEMBERS) == VersionStatus(1, 3, (), (NodeId(3),))
     with pytest.raises(NotReady, match="node 3 has yet to register"):
-        feature_gates.allowed(image, MEMBERS, [EXCHANGE])
+        feature_gates.gate_events(image, MEMBERS, [EXCHANGE])
     image = image.replay(registration(3, id=NEW_DISK, max_cluster_version=2))
-    assert feature_gates.common(image, MEMBERS) == 2
+    assert feature_gates.common_version(image, MEMBERS) == 2
 
 
 def test_cluster_version_status_lists_a_member_node_that_has_not_registered_yet() -> None:
-    assert feature_gates.standing(nodes(2), MEMBERS) == VersionStatus(1, 2, (), (NodeId(2),))
+    assert feature_gates.version_status(nodes(2), MEMBERS) == VersionStatus(1, 2, (), (NodeId(2),))
 
 
 def started(kind: OperationKind, node: int, disk: ReplicaId | None = None) -> OperationStarted:

@@ -62,9 +62,9 @@ def drained(image: MetadataImage, node: int) -> MetadataImage:
         image = replayed(image, moves)
         expect_apart(image)
         for partition in image.moves_of(number):
-            image = replayed(image, cluster_operations.moved(image, partition.group))
-    assert not cluster_operations.left(image, image.operations[number])
-    return replayed(image, cluster_operations.ended(image, number, 0))
+            image = replayed(image, cluster_operations.complete_move(image, partition.group))
+    assert not cluster_operations.partitions_left_to_move(image, image.operations[number])
+    return replayed(image, cluster_operations.end_operation(image, number, 0))
 
 
 def balanced(image: MetadataImage, rng: Random, size: int = 0) -> MetadataImage:
@@ -166,7 +166,7 @@ def test_decommissioning_readding_or_removing_a_host_applies_to_all_its_broker_p
     removed = replayed(image, cluster_operations.remove_node(image, NodeId(4), 0))
     assert removed.removed == {replica(4), replica(1004), replica(2004)}
     with pytest.raises(PreconditionFailed, match="node 4 must be the main node of a host"):
-        nodes.register_node(replayed(removed, cluster_operations.ended(removed, 2, 0)), process(3004))
+        nodes.register_node(replayed(removed, cluster_operations.end_operation(removed, 2, 0)), process(3004))
 
 
 def test_three_host_cluster_can_decommission_a_single_broker_process_but_not_a_whole_host() -> None:
@@ -178,20 +178,25 @@ def test_three_host_cluster_can_decommission_a_single_broker_process_but_not_a_w
 
 def test_partition_recreated_after_data_loss_uses_distinct_hosts() -> None:
     image = topic(cluster(2, 2, 2), "t", (1, 2, 3))
-    events = cluster_operations.give_up(image, [replica(1), replica(2), replica(3)], {GroupId(1): [replica(1002)]}, 0)
+    events = cluster_operations.remove_lost_disks(
+        image, [replica(1), replica(2), replica(3)], {GroupId(1): [replica(1002)]}, 0
+    )
     expect_apart(replayed(image, events))
 
 
 def test_extra_broker_process_keeps_its_parent_node_id_after_its_disk_is_declared_lost() -> None:
     image = cluster(2, 2, 2)
-    assert replayed(image, cluster_operations.give_up(image, [replica(1001)], {}, 0)).nodes[NodeId(1001)].parent == 1
+    assert (
+        replayed(image, cluster_operations.remove_lost_disks(image, [replica(1001)], {}, 0)).nodes[NodeId(1001)].parent
+        == 1
+    )
 
 
 def test_host_repair_rebuilds_only_the_broker_processes_whose_disk_was_replaced() -> None:
     image = create(cluster(3, 1, 1), CreateTopic("t", 3))
     answered = {NodeId(1): replica(1)} | {NodeId(n): ReplicaId(NodeId(n), StoreId(7)) for n in (1001, 2001)}
     image = replayed(image, cluster_operations.repair_host(image, NodeId(1), answered, healthy(image), 0))
-    assert [operation.node for operation in image.running()] == [1001, 2001]
+    assert [operation.node for operation in image.running_operations()] == [1001, 2001]
 
 
 @pytest.mark.parametrize(("before", "after"), [({1, 2, 3}, {1, 2, 3}), ({1002}, {1, 1002, 3})])
@@ -216,4 +221,4 @@ def test_extra_broker_process_cannot_register_before_its_parent_node_or_change_i
 def test_registering_an_extra_broker_process_at_cluster_version_12_raises_cluster_too_old() -> None:
     image = cluster(1).replay(ClusterVersionRaised(12))
     with pytest.raises(ClusterTooOld):
-        feature_gates.allowed(image, [replica(1)], nodes.register_node(image, process(1001)))
+        feature_gates.gate_events(image, [replica(1)], nodes.register_node(image, process(1001)))

@@ -143,5 +143,5 @@ def test_metadata_digest_depends_on_content_not_on_event_order() -> None:
     one = image_of(registered(1), registered(2), created(1, "a", 1))
     other = image_of(registered(2), created(1, "a", 1), registered(1))
     assert one.digest() == other.digest()
-    different = [one.at(LogIndex(5)), one.replay(NodeFenced(NodeId(1))), one.replay(ClusterVersionRaised(2))]
+    different = [one.with_version(LogIndex(5)), one.replay(NodeFenced(NodeId(1))), one.replay(ClusterVersionRaised(2))]
     assert len({image.digest() for image in (one, *different)}) == 4

@@ -8,7 +8,7 @@ from random import Random
 import pytest
 
 from raftmq.core.metadata import immutable_maps
-from raftmq.core.metadata.immutable_maps import SharedMap, differences, touched, with_changes, without
+from raftmq.core.metadata.immutable_maps import SharedMap, differences, tracked_changed_keys, with_changes, without
 
 pytestmark = pytest.mark.extended
 
@@ -60,5 +60,10 @@ def test_every_version_of_an_immutable_map_matches_a_dict_under_random_changes(
 def test_immutable_map_lists_the_keys_changed_since_an_ancestor_in_order_of_last_change() -> None:
     first = SharedMap({"a": 1})
     last = with_changes(without(with_changes(first, {"b": 2, "c": 3}), ["a", "b"]), {"b": 4})
-    assert touched(first, last) == ["c", "a", "b"]
-    assert touched(last, first) is touched({"a": 1}, last) is touched(with_changes(first, {}), last) is None
+    assert tracked_changed_keys(first, last) == ["c", "a", "b"]
+    assert (
+        tracked_changed_keys(last, first)
+        is tracked_changed_keys({"a": 1}, last)
+        is tracked_changed_keys(with_changes(first, {}), last)
+        is None
+    )

@@ -13,8 +13,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from raftmq.common.ids import NodeId, ReplicaId, StoreId
-from raftmq.core.metadata.image import Load
-from raftmq.core.metadata.placement import Assignment, Candidate, led_by, place
+from raftmq.core.metadata.image import NodeLoad
+from raftmq.core.metadata.placement import Assignment, Candidate, place_replicas, with_preferred_leader
 from raftmq.errors import NotEnoughReplicas
 
 pytestmark = pytest.mark.extended
@@ -42,11 +42,11 @@ def leader_counts(assignments: list[Assignment]) -> Counter[ReplicaId]:
 
 
 def test_placing_three_partitions_on_three_nodes_gives_each_node_one_leader() -> None:
-    assert numbers(place([node(1), node(2), node(3)], 3, 3, {})) == [[1, 2, 3], [2, 1, 3], [3, 1, 2]]
+    assert numbers(place_replicas([node(1), node(2), node(3)], 3, 3, {})) == [[1, 2, 3], [2, 1, 3], [3, 1, 2]]
 
 
 def test_every_partition_spans_both_racks_of_unequal_size() -> None:
-    assignments = place([node(1, "a"), node(2, "a"), node(3, "b")], 4, 2, {})
+    assignments = place_replicas([node(1, "a"), node(2, "a"), node(3, "b")], 4, 2, {})
     assert all(3 in number for number in numbers(assignments))
     assert replica_counts(assignments) == {node(1).id: 2, node(2).id: 2, node(3).id: 4}
     assert spread(leader_counts(assignments), [node(1), node(2), node(3)]) == 1
@@ -54,23 +54,23 @@ def test_every_partition_spans_both_racks_of_unequal_size() -> None:
 
 def test_large_rack_gets_more_replicas_than_a_small_one() -> None:
     nodes = [node(1, "a"), node(2, "a"), node(3, "a"), node(4, "b"), node(5, "c")]
-    assert set(replica_counts(place(nodes, 10, 1, {})).values()) == {2}
+    assert set(replica_counts(place_replicas(nodes, 10, 1, {})).values()) == {2}
 
 
 def test_placement_accounts_for_existing_replicas() -> None:
-    already = {NodeId(1): Load(replicas=4, leaders=2), NodeId(2): Load(replicas=4, leaders=2)}
-    assert numbers(place([node(1), node(2), node(3)], 2, 1, already)) == [[3], [3]]
+    already = {NodeId(1): NodeLoad(replicas=4, leaders=2), NodeId(2): NodeLoad(replicas=4, leaders=2)}
+    assert numbers(place_replicas([node(1), node(2), node(3)], 2, 1, already)) == [[3], [3]]
 
 
 def test_placement_accounts_for_existing_leaders() -> None:
-    already = {NodeId(1): Load(3, 3), NodeId(2): Load(3, 0), NodeId(3): Load(3, 0)}
-    leaders = [replicas[0] for replicas in numbers(place([node(1), node(2), node(3)], 4, 3, already))]
+    already = {NodeId(1): NodeLoad(3, 3), NodeId(2): NodeLoad(3, 0), NodeId(3): NodeLoad(3, 0)}
+    leaders = [replicas[0] for replicas in numbers(place_replicas([node(1), node(2), node(3)], 4, 3, already))]
     assert sorted(leaders) == [2, 2, 3, 3]
 
 
 def test_placement_skips_fenced_nodes() -> None:
     nodes = [node(1), node(2, fenced=True), node(3), node(4)]
-    assert 2 not in {replica for replicas in numbers(place(nodes, 8, 3, {})) for replica in replicas}
+    assert 2 not in {replica for replicas in numbers(place_replicas(nodes, 8, 3, {})) for replica in replicas}
 
 
 def test_placement_with_too_few_live_nodes_fails_naming_the_fenced_ones() -> None:
@@ -78,15 +78,15 @@ def test_placement_with_too_few_live_nodes_fails_naming_the_fenced_ones() -> Non
         NotEnoughReplicas,
         match=r"replication factor of 3 needs that many live nodes, but there are only 2 \(nodes \[2, 3\] are down\)",
     ):
-        place([node(1), node(3, fenced=True), node(2, fenced=True), node(4)], 1, 3, {})
+        place_replicas([node(1), node(3, fenced=True), node(2, fenced=True), node(4)], 1, 3, {})
     with pytest.raises(NotEnoughReplicas, match=r"there are only 0$"):
-        place([], 1, 1, {})
+        place_replicas([], 1, 1, {})
 
 
 clusters = st.lists(st.sampled_from(["", "a", "b", "c"]), min_size=1, max_size=9).map(
     lambda racks: [node(number, rack) for number, rack in enumerate(racks, start=1)]
 )
-loads = st.dictionaries(st.integers(1, 9).map(NodeId), st.builds(Load, st.integers(0, 20), st.integers(0, 20)))
+loads = st.dictionaries(st.integers(1, 9).map(NodeId), st.builds(NodeLoad, st.integers(0, 20), st.integers(0, 20)))
 
 
 def rack_of(candidate: Candidate) -> str:
@@ -95,11 +95,11 @@ def rack_of(candidate: Candidate) -> str:
 
 @given(clusters, st.integers(1, 20), st.integers(1, 5), loads)
 def test_replicas_are_placed_on_distinct_nodes_in_as_many_racks_as_possible(
-    nodes: list[Candidate], partitions: int, factor: int, already: dict[NodeId, Load]
+    nodes: list[Candidate], partitions: int, factor: int, already: dict[NodeId, NodeLoad]
 ) -> None:
     factor = min(factor, len(nodes))
     racks = {candidate.id: rack_of(candidate) for candidate in nodes}
-    assignments = place(nodes, partitions, factor, already)
+    assignments = place_replicas(nodes, partitions, factor, already)
     assert len(assignments) == partitions
     for replicas in assignments:
         assert len(set(replicas)) == len(replicas) == factor
@@ -109,7 +109,7 @@ def test_replicas_are_placed_on_distinct_nodes_in_as_many_racks_as_possible(
 @given(st.integers(1, 4), st.integers(1, 3), st.integers(1, 30), st.integers(1, 6))
 def test_placement_is_even_across_equal_racks(racks: int, size: int, partitions: int, factor: int) -> None:
     nodes = [node(rack * size + number + 1, f"rack {rack}") for rack in range(racks) for number in range(size)]
-    assignments = place(nodes, partitions, min(factor, len(nodes)), {})
+    assignments = place_replicas(nodes, partitions, min(factor, len(nodes)), {})
     assert spread(replica_counts(assignments), nodes) <= 1
     assert spread(leader_counts(assignments), nodes) <= 1
 
@@ -117,7 +117,7 @@ def test_placement_is_even_across_equal_racks(racks: int, size: int, partitions:
 @given(st.integers(1, 9), st.integers(1, 30), st.integers(1, 5))
 def test_placement_is_even_across_nodes_without_racks(count: int, partitions: int, factor: int) -> None:
     nodes = [node(number) for number in range(1, count + 1)]
-    assignments = place(nodes, partitions, min(factor, count), {})
+    assignments = place_replicas(nodes, partitions, min(factor, count), {})
     assert spread(replica_counts(assignments), nodes) <= 1
     assert spread(leader_counts(assignments), nodes) <= 1
 
@@ -125,15 +125,15 @@ def test_placement_is_even_across_nodes_without_racks(count: int, partitions: in
 @settings(max_examples=60)
 @given(clusters, st.integers(1, 5), st.integers(1, 3), loads)
 def test_leader_placement_is_as_even_as_the_replicas_allow(
-    nodes: list[Candidate], partitions: int, factor: int, already: dict[NodeId, Load]
+    nodes: list[Candidate], partitions: int, factor: int, already: dict[NodeId, NodeLoad]
 ) -> None:
     """The result is compared with every possible choice of leaders for the same replicas, in clusters of any shape."""
 
     def unevenness(leaders: tuple[ReplicaId, ...]) -> int:
         counts = Counter(leaders)
-        return sum((already.get(one.node, Load()).leaders + counts[one]) ** 2 for one in involved)
+        return sum((already.get(one.node, NodeLoad()).leaders + counts[one]) ** 2 for one in involved)
 
-    assignments = place(nodes, partitions, min(factor, len(nodes)), already)
+    assignments = place_replicas(nodes, partitions, min(factor, len(nodes)), already)
     involved = sorted({replica for replicas in assignments for replica in replicas})
     best = min(unevenness(leaders) for leaders in product(*assignments))
     assert unevenness(tuple(replicas[0] for replicas in assignments)) == best
@@ -141,19 +141,19 @@ def test_leader_placement_is_as_even_as_the_replicas_allow(
 
 @given(clusters, st.integers(1, 12), st.integers(1, 3), loads, st.randoms(use_true_random=False))
 def test_placement_does_not_depend_on_node_order(
-    nodes: list[Candidate], partitions: int, factor: int, already: dict[NodeId, Load], random: object
+    nodes: list[Candidate], partitions: int, factor: int, already: dict[NodeId, NodeLoad], random: object
 ) -> None:
     factor = min(factor, len(nodes))
     shuffled = list(nodes)
     random.shuffle(shuffled)  # type: ignore[attr-defined]
-    assert place(shuffled, partitions, factor, already) == place(nodes, partitions, factor, already)
+    assert place_replicas(shuffled, partitions, factor, already) == place_replicas(nodes, partitions, factor, already)
 
 
 def test_placement_does_not_depend_on_the_hash_seed() -> None:
     script = (
         "from raftmq.common.ids import ReplicaId\n"
-        "from raftmq.core.metadata.placement import Candidate, place\n"
-        "print(place([Candidate(ReplicaId(n, n), 'rack %d' % (n % 4)) for n in range(1, 10)], 20, 3, {}))"
+        "from raftmq.core.metadata.placement import Candidate, place_replicas\n"
+        "print(place_replicas([Candidate(ReplicaId(n, n), 'rack %d' % (n % 4)) for n in range(1, 10)], 20, 3, {}))"
     )
     answers = {
         subprocess.run(
@@ -171,4 +171,4 @@ def test_placement_makes_a_requested_live_node_the_leader_and_keeps_replicas_acr
     wanted: int, expected: list[int]
 ) -> None:
     nodes = [node(1, "a"), node(2, "b"), node(3, "c"), node(4, "a"), node(5, "d"), node(6, "a", fenced=True)]
-    assert numbers(led_by(wanted, nodes, [tuple(one.id for one in nodes[:3])])) == [expected]
+    assert numbers(with_preferred_leader(wanted, nodes, [tuple(one.id for one in nodes[:3])])) == [expected]

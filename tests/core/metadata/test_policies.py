@@ -14,9 +14,9 @@ from raftmq.common.virtual_hosts import DEFAULT_VHOST
 from raftmq.core.metadata import feature_gates, policies
 from raftmq.core.metadata.events import MirrorSourceSet, TopicAltered
 from raftmq.core.metadata.image import MetadataImage
-from raftmq.core.metadata.policies import PolicyDeleted, PolicySet, matching, set_policy
+from raftmq.core.metadata.policies import PolicyDeleted, PolicySet, matching_policies, set_policy
 from raftmq.core.metadata.policy_definitions import effective_arguments, effective_settings
-from raftmq.core.metadata.policy_reconciliation import following, updates
+from raftmq.core.metadata.policy_reconciliation import policy_events_for_change, updates
 from raftmq.core.metadata.queue_groups import QueueGroupSet, check_settings
 from raftmq.errors import InvalidArgument, PreconditionFailed
 from raftmq.node.broker.queues.groups import settings_to_proto
@@ -45,7 +45,7 @@ def test_highest_priority_policy_wins_and_merges_with_the_operator_policy() -> N
     found = {
         (name, kind): (applied.name, json.loads(applied.definition))
         for name, kind in (("work", "classic"), ("work", "quorum"), ("work", "exchange"), ("audit", "classic"))
-        if (applied := matching(image, "", name, kind))
+        if (applied := matching_policies(image, "", name, kind))
     }
     assert found == {
         ("work", "classic"): ("low", {"max-length": 4, "message-ttl": 5}),
@@ -53,7 +53,7 @@ def test_highest_priority_policy_wins_and_merges_with_the_operator_policy() -> N
         ("work", "exchange"): ("mirrored", {"ha-mode": "all"}),
         ("audit", "classic"): ("exempt", {}),
     }
-    assert matching(image, "live~", "work", "classic") is None
+    assert matching_policies(image, "live~", "work", "classic") is None
 
 
 @pytest.mark.parametrize(
@@ -134,7 +134,7 @@ def test_queue_policy_applies_to_a_mirror_topic_only_after_the_mirror_is_promote
     assert image.topics["q"].policy is None
     promotion = MirrorSourceSet(1, "")
     promoted = image.replay(promotion)
-    assert replayed(promoted, following(image, promoted, [promotion])).topics["q"].policy.name == "short"
+    assert replayed(promoted, policy_events_for_change(image, promoted, [promotion])).topics["q"].policy.name == "short"
 
 
 def queue_under(*given: PolicySet, label: str = Declaration("q").label) -> MetadataImage:
@@ -159,9 +159,9 @@ def test_request_that_pins_a_policys_ttl_or_exposes_a_queue_to_expiry_is_classif
     as_own = queue_pb2.SetGroupRequest(
         topic="q", group="amqp", settings=settings_to_proto(image.queue_groups[1].settings)
     )
-    assert not destructive_requests.sets_no_removal(as_own, ANONYMOUS, image)
+    assert not destructive_requests.keeps_messages(as_own, ANONYMOUS, image)
     relabel = admin_pb2.AlterTopicRequest(name="q", amqp_settings=Declaration("q", arguments=QUORUM).label)
-    assert not destructive_requests.alters_no_retention(relabel, ANONYMOUS, image)
+    assert not destructive_requests.keeps_retention(relabel, ANONYMOUS, image)
 
 
 @pytest.mark.parametrize(
@@ -197,7 +197,7 @@ def test_at_the_queue_policy_limit_a_new_policy_is_rejected_but_replacing_one_is
 def test_queue_policy_metadata_events_require_the_cluster_version_that_added_policies() -> None:
     given = policy("ttl", "", {"message-ttl": 5})
     events = [given, *updates(queue_under().replay(given), ["q"]), PolicyDeleted("/", "ttl")]
-    assert [feature_gates.needed_for(event) for event in events] == [feature_gates.POLICIES] * 4
+    assert [feature_gates.required_version(event) for event in events] == [feature_gates.POLICIES] * 4
 
 
 @pytest.mark.parametrize(("own_ms", "expected_ms"), [(QueueSettings().alert_after_ms, 900_000), (0, 0), (5_000, 5_000)])
@@ -209,5 +209,5 @@ def test_policy_sets_a_queues_alert_threshold_only_if_the_queue_has_not_set_its_
 
 
 def test_alert_threshold_policy_needs_a_newer_cluster_version_than_a_max_length_policy() -> None:
-    needed = [feature_gates.needed_for(policy("p", "", {key: 1})) for key in ("max-length", "alert-after")]
+    needed = [feature_gates.required_version(policy("p", "", {key: 1})) for key in ("max-length", "alert-after")]
     assert needed == [feature_gates.POLICIES, feature_gates.ALERT_THRESHOLDS]

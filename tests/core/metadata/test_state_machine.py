@@ -22,7 +22,7 @@ def test_metadata_state_machine_applies_a_raft_entrys_events_in_order_and_return
     machine.restore([])
     assert machine.apply(entry(1, EntryKind.NOOP)) == []
     assert machine.apply(entry(2, EntryKind.COMMAND, [ALLOCATED, RAISED])) == [ALLOCATED, RAISED]
-    assert machine.image == MetadataImage().replay(ALLOCATED).replay(RAISED).at(LogIndex(2))
+    assert machine.image == MetadataImage().replay(ALLOCATED).replay(RAISED).with_version(LogIndex(2))
     assert (machine.applied_index, machine.log_tick, machine.wall_ms) == (2, 20, 2000)
     assert (machine.next_offset, machine.log_start_offset) == (0, 0)
     assert machine.take_rows() == []

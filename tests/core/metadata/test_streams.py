@@ -12,7 +12,7 @@ from raftmq.core.metadata import feature_gates, streams
 from raftmq.core.metadata.events import MirrorSourceSet, TopicAltered
 from raftmq.core.metadata.exchanges import ExchangeDeclared, ExchangeKind
 from raftmq.core.metadata.image import MetadataImage
-from raftmq.core.metadata.policies import PolicySet, validated
+from raftmq.core.metadata.policies import PolicySet, validate_policy
 from raftmq.core.metadata.policy_reconciliation import updates
 from raftmq.core.metadata.queue_groups import QueueGroupSet
 from raftmq.errors import InvalidArgument
@@ -36,7 +36,7 @@ def with_policy(settings: TopicSettings) -> MetadataImage:
 
 def test_streams_and_consistent_hash_exchanges_need_cluster_version_15() -> None:
     events = (TopicAltered(1, SETTINGS), ExchangeDeclared("ring", ExchangeKind.CONSISTENT_HASH, label="amqp"))
-    assert {*map(feature_gates.needed_for, (*events, replace(created(1, "log", 1), settings=SETTINGS)))} == {15}
+    assert {*map(feature_gates.required_version, (*events, replace(created(1, "log", 1), settings=SETTINGS)))} == {15}
 
 
 @pytest.mark.parametrize("label", ["", "stream", '["stream"]', '{"arguments": "stream"}', Declaration("stream").label])
@@ -55,10 +55,10 @@ def test_alter_topic_request_that_would_activate_a_stream_retention_policy_is_cl
     image = with_policy(replace(SETTINGS, amqp_settings=replace(OWN, is_adopted=True).label))
     assert streams.retention_of(image.topics["log"]) == (5_000, 100)
     request = admin_pb2.AlterTopicRequest(name="log", amqp_settings=OWN.label)
-    assert not destructive_requests.alters_no_retention(request, ANONYMOUS, image)
+    assert not destructive_requests.keeps_retention(request, ANONYMOUS, image)
 
 
 @pytest.mark.parametrize("age", [7, "7", "7d", "0s", "1h "])
 def test_policy_with_an_invalid_max_age_is_rejected_naming_the_field(age: object) -> None:
     with pytest.raises(InvalidArgument, check=field("policy.definition")):
-        validated(replace(POLICY, definition=json.dumps({"max-age": age})))
+        validate_policy(replace(POLICY, definition=json.dumps({"max-age": age})))

@@ -22,7 +22,7 @@ from raftmq.core.metadata.events import (
     TopicCreated,
     TopicDeleted,
 )
-from raftmq.core.metadata.image import Load, MetadataImage
+from raftmq.core.metadata.image import MetadataImage, NodeLoad
 from raftmq.core.metadata.topics import INTERNAL_PARTITIONS, CreateTopic, TopicPolicy, create_internal_topic
 from raftmq.core.partition.message_deduplication import DEFAULT_WINDOW
 from raftmq.core.records.batch import partition_for_key
@@ -195,7 +195,7 @@ class TestCreateTopic:
     def test_new_topic_is_placed_on_the_least_loaded_node(self) -> None:
         one = CreateTopic("a", partitions=2, replication_factor=1)
         image = replayed(THREE, topics.create_topic(THREE, one, POLICY))
-        assert image.loads == {1: Load(1, 1), 2: Load(1, 1)}
+        assert image.loads == {1: NodeLoad(1, 1), 2: NodeLoad(1, 1)}
         wish = CreateTopic("b", partitions=1, replication_factor=1)
         (event,) = topics.create_topic(image, wish, POLICY)
         assert isinstance(event, TopicCreated)

@@ -136,5 +136,5 @@ def test_altering_one_scram_mechanism_keeps_the_other() -> None:
     assert alter_verifiers(image, "clerk", (new,), (), b"") == [UserSet("clerk", 2, (sha_256, new))]
     assert alter_verifiers(image, "clerk", (sha_512,), (), b"") == []
     (single,) = alter_verifiers(image, "clerk", (), ["SCRAM-SHA-256"], b"")
-    assert (single.verifiers, feature_gates.needed_for(single)) == ((sha_512,), feature_gates.SINGLE_VERIFIERS)
+    assert (single.verifiers, feature_gates.required_version(single)) == ((sha_512,), feature_gates.SINGLE_VERIFIERS)
     assert alter_verifiers(image, "clerk", (), ["SCRAM-SHA-256", "SCRAM-SHA-512"], b"") == [UserDeleted("clerk")]

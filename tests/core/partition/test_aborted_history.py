@@ -6,7 +6,7 @@ from random import Random
 
 import pytest
 
-from raftmq.core.partition.transactions import Aborted, AbortedHistory, BatchFilter
+from raftmq.core.partition.transactions import AbortedHistory, AbortedTransaction, BatchFilter
 from raftmq.core.records.batch import FLAG_TRANSACTIONAL
 from raftmq.v1 import types_pb2
 from tests.support.steps import longest_step
@@ -35,7 +35,7 @@ def test_aborted_transaction_index_lookup_matches_a_linear_scan(seed: int) -> No
             began.setdefault(producer, offset)
             writers[offset] = producer
         elif (first := began.pop(producer)) is not None and rng.random() < 0.7:
-            aborted.append(Aborted(producer, first, offset))
+            aborted.append(AbortedTransaction(producer, first, offset))
     whole = history_of(aborted)
     start = rng.randrange(100)
     forgotten, history = whole.split(start)
@@ -49,17 +49,17 @@ def test_aborted_transaction_index_lookup_matches_a_linear_scan(seed: int) -> No
         for offset in writers.keys() & range(first, end):
             hiding = [one for one in aborted if one.first_offset <= offset < one.marker]
             is_aborted = writers[offset] in {one.producer_id for one in hiding}
-            assert BatchFilter(found).passes(batch_of(writers[offset]), offset) is not is_aborted
+            assert BatchFilter(found).is_visible(batch_of(writers[offset]), offset) is not is_aborted
 
 
 def test_aborted_transaction_lookup_does_not_scan_later_transactions() -> None:
     def lines(count: int) -> tuple[int, int]:
-        history = history_of(Aborted(1, 2 * number, 2 * number + 1) for number in range(count))
+        history = history_of(AbortedTransaction(1, 2 * number, 2 * number + 1) for number in range(count))
         with longest_step() as finding:
             assert len(history.between(0, 20)) == 10
         batches = BatchFilter(history)
         with longest_step() as filtering:
-            assert batches.passes(batch_of(1), 2 * count)
+            assert batches.is_visible(batch_of(1), 2 * count)
         return finding.lines, filtering.lines
 
     assert lines(10_000) == lines(100) > (0, 0)

@@ -9,7 +9,7 @@ import pytest
 from raftmq.common.ids import LogIndex, Offset, ProducerId, QueueId
 from raftmq.core.partition import commands
 from raftmq.core.partition.commands import COMPACT_COMMAND_VERSION, CompactCommand, CompactionPoint
-from raftmq.core.partition.compaction import POINTS_MAX, following, old_deletions
+from raftmq.core.partition.compaction import POINTS_MAX, next_command, tombstone_horizon
 from raftmq.core.partition.queues.commands import Configure, QueueCommand, Seek, Sought
 from raftmq.core.partition.queues.settings import QueueSettings
 from raftmq.core.partition.state_machine import PartitionMachine
@@ -81,7 +81,7 @@ def test_log_compaction_offset_never_decreases_or_passes_the_last_stable_offset(
 def test_log_compaction_target_offset_is_restored_after_a_restart() -> None:
     log = Partition()
     log.plain()
-    asked = following(None, Offset(1), LogIndex(2), Offset(0), log.wall)
+    asked = next_command(None, Offset(1), LogIndex(2), Offset(0), log.wall)
     assert apply_command(log, asked) == asked
     again = PartitionMachine()
     again.restore([(kind, key, value) for kind, key, value in log.machine.take_rows() if value is not None])
@@ -132,20 +132,20 @@ def test_compaction_keeps_a_bounded_history_of_run_times_and_never_expires_tombs
         for number in range(60):
             wall_ms += rng.randint(0, 400)
             before += rng.randint(0, 3)
-            gone = Offset(0) if present is None else old_deletions(present, wall_ms, retention_ms)
+            gone = Offset(0) if present is None else tombstone_horizon(present, wall_ms, retention_ms)
             exact = max([0, *(point.before for point in asked if point.wall_ms + retention_ms <= wall_ms)])
             assert gone <= exact, "a deletion goes before its time"
             if before > (0 if present is None else present.before):
                 asked.append(CompactionPoint(Offset(before), wall_ms))
-            present = following(present, Offset(before), LogIndex(number + 1), gone, wall_ms)
+            present = next_command(present, Offset(before), LogIndex(number + 1), gone, wall_ms)
             commands.checked_compact_command(present)
             assert len(present.points) <= POINTS_MAX
             assert not asked or present.deletions_before == before or present.points[-1] == asked[-1]
         assert present is not None
-        assert old_deletions(present, wall_ms + retention_ms, retention_ms) == before
+        assert tombstone_horizon(present, wall_ms + retention_ms, retention_ms) == before
 
 
 def test_tombstone_retention_period_starts_over_after_a_restore_from_backup() -> None:
-    present = following(None, Offset(5), LogIndex(6), Offset(0), 1_000)
-    assert old_deletions(present, 3_000, 1_000) == 5
-    assert old_deletions(present, 3_000, 1_000, restored_ms=2_500) == 0
+    present = next_command(None, Offset(5), LogIndex(6), Offset(0), 1_000)
+    assert tombstone_horizon(present, 3_000, 1_000) == 5
+    assert tombstone_horizon(present, 3_000, 1_000, restored_ms=2_500) == 0

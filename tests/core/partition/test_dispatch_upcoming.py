@@ -15,4 +15,4 @@ def test_queue_dispatcher_previews_ready_records_in_the_order_it_delivers_them(i
         for offset in rng.sample(range(10_000), 60):
             dispatch.add(offset, rng.choice((0, 0, 1, 5)), rng.randrange(8))
         dispatch.take(rng.randrange(40))
-        assert list(dispatch.upcoming()) == list(dispatch.take(60))
+        assert list(dispatch.peek_upcoming()) == list(dispatch.take(60))

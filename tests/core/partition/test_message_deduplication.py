@@ -163,7 +163,7 @@ class Leader:
                 self.table.forget(log_tick)
                 self.table.window = entry
             self.table.forget(log_tick)
-            self.overlay.applied(LogIndex(index))
+            self.overlay.on_applied(LogIndex(index))
         del self.uncommitted[:entries]
 
     def lose_leadership(self) -> None:

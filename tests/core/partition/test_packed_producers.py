@@ -41,7 +41,7 @@ def test_keeping_idle_producers_serialized_in_memory_does_not_change_partition_s
             plain.apply(entry)
         assert packing.take_rows() == plain.take_rows()
         assert state_of(packing) == state_of(plain)
-        assert packing.producers.following(5, 4) == sorted(item for item in plain.producers if item[0] > 5)[:4]
+        assert packing.producers.producers_after(5, 4) == sorted(item for item in plain.producers if item[0] > 5)[:4]
         if rng.random() < 0.05:
             packing = restarted(packing)
 
@@ -90,7 +90,7 @@ def test_paging_through_producers_reflects_new_and_expired_ones_without_sorting_
     monkeypatch.setattr(producer_state, "sorted", lambda ids: sorts.append(1) or sorted(ids), raising=False)
 
     def page(after):
-        return [producer for producer, _ in machine.producers.following(after, 3)]
+        return [producer for producer, _ in machine.producers.producers_after(after, 3)]
 
     assert page(0) == [2, 4, 6]
     machine.apply(log.data(producer=(9, 0, 0), elapsed=EXPIRY_MS // 2))

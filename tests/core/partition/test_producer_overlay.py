@@ -86,7 +86,7 @@ class Leader:
     def commit(self, count: int) -> None:
         for batch, placement in self.uncommitted[:count]:
             apply(self.table, batch, placement)
-            self.overlay.applied(placement.index)
+            self.overlay.on_applied(placement.index)
             self.applied_tick = placement.log_tick
         del self.uncommitted[:count]
 
@@ -155,7 +155,7 @@ def test_producers_next_sequence_is_accepted_while_only_some_of_its_earlier_batc
     for sequence in (0, 1):
         overlay.note(batch(sequence), at(sequence + 1))
     apply(table, batch(0), at(1))
-    overlay.applied(LogIndex(1))
+    overlay.on_applied(LogIndex(1))
     assert overlay.decide(batch(2), 0) == APPEND
 
 
@@ -171,9 +171,9 @@ def test_uncommitted_producer_state_is_freed_as_its_batches_are_applied() -> Non
     for index in (1, 2, 4):
         overlay.note(batch(index - 1 if index < 3 else 0, producer=index // 3 + 1), at(index))
     assert len(overlay) == 3
-    overlay.applied(LogIndex(3))
+    overlay.on_applied(LogIndex(3))
     assert len(overlay) == 1
-    overlay.applied(LogIndex(4))
+    overlay.on_applied(LogIndex(4))
     assert len(overlay) == 0
 
 

@@ -10,7 +10,7 @@ import pytest
 from raftmq.common.ids import LogIndex, Offset, ProducerId, Term, WallMs
 from raftmq.core.partition import commands
 from raftmq.core.partition.message_deduplication import Overlay
-from raftmq.core.partition.producer_state import EXPIRY_MS, Duplicate, LogPosition, knows_end
+from raftmq.core.partition.producer_state import EXPIRY_MS, Duplicate, LogPosition, has_applied_marker
 from raftmq.core.raft.types import EntryKind
 from raftmq.core.records.batch import check_batch, make_batch
 from raftmq.core.records.state_machine import PoisonEntry
@@ -73,7 +73,7 @@ def test_applying_a_duplicate_transaction_marker_raises_an_error() -> None:
     log = Partition()
     log.put(record_of(SHOP, 0))
     log.end(SHOP, 1, commit=True)
-    assert knows_end(log.machine.producers.get(SHOP, log.tick), 1)
+    assert has_applied_marker(log.machine.producers.get(SHOP, log.tick), 1)
     with pytest.raises(PoisonEntry):
         log.end(SHOP, 1, commit=True)
 
@@ -120,12 +120,12 @@ def test_transaction_marker_not_yet_committed_by_raft_already_fences_late_batche
     assert state is not None
     assert state.transaction is not None
     overlay.note_end(SHOP, 1, LogIndex(2), 0)
-    assert knows_end(overlay.producer(SHOP, 0), 1)
+    assert has_applied_marker(overlay.producer(SHOP, 0), 1)
     with pytest.raises(FencedProducer):
         overlay.decide(batch, 0)
     log.put(batch)
     log.end(SHOP, 1, commit=False)
-    overlay.applied(LogIndex(2))
+    overlay.on_applied(LogIndex(2))
     assert overlay.producer(SHOP, 0) == log.machine.producers.get(SHOP, 0)
 
 

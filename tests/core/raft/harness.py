@@ -201,7 +201,7 @@ class Host:
     def _append(self) -> None:
         for target in self.node.append_targets():
             while (order := self.node.next_append(target)) is not None:
-                self.send(self.node.sent(order, self._fill(order)))
+                self.send(self.node.build_append(order, self._fill(order)))
 
     def _fill(self, order: AppendOrder) -> tuple[Entry, ...]:
         entries: list[Entry] = []
@@ -220,7 +220,7 @@ class Host:
             self.on_commit(self, self.written.entry(index))
         if to > self.written.applied:
             self.written.applied = to
-            self.node.applied(to)
+            self.node.on_applied(to)
 
     def sync(self, count: int | None = None) -> None:
         """Make the oldest `count` batches durable (default: all), and do what waited for it."""
@@ -232,7 +232,7 @@ class Host:
             for message in batch.ready.send_after_persist:
                 self.send(message)
             if batch.matters or self.marks_of_empty_readies:
-                self.node.persisted(batch.ready.term, batch.ready.persist_mark)
+                self.node.on_persisted(batch.ready.term, batch.ready.persist_mark)
         self.pump()
 
     def compact(self, start: int) -> None:
@@ -347,7 +347,7 @@ class Cluster:
         node = self[number]
         self.now = Tick(self.now + 2 * ELECTION)
         for other in self.hosts.values():
-            other.node.leader_lost(self.now)
+            other.node.on_leader_lost(self.now)
         node.campaign(self.now)
         self.settle()
         self.exchange()
@@ -360,7 +360,7 @@ class Cluster:
         self.drop()
         self.now = Tick(self.now + 2 * ELECTION)
         for member in (number, *voters):
-            self[member].leader_lost(self.now)
+            self[member].on_leader_lost(self.now)
         for _ in ("learns the newest term from rejections", "wins"):
             self[number].campaign(self.now)
             self.settle()

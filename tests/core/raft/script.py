@@ -117,7 +117,7 @@ class Script:
 
     def do_lost(self, words: list[str], options: dict[str, str]) -> list[str]:
         for word in words:
-            self.cluster[int(word)].leader_lost(self.cluster.now)
+            self.cluster[int(word)].on_leader_lost(self.cluster.now)
         return []
 
     def do_tick(self, words: list[str], options: dict[str, str]) -> list[str]:

@@ -286,7 +286,7 @@ class RandomFaultRun:
         """Report to a node that the leader's process is gone."""
         for number in self.up():
             if self.rng.random() < 0.8:
-                self.cluster[number].leader_lost(self.cluster.now)
+                self.cluster[number].on_leader_lost(self.cluster.now)
                 self.touch(number)
 
     def heal_links(self) -> None:

@@ -160,12 +160,12 @@ def test_leadership_transfer_to_a_replica_that_may_have_lost_writes_is_rejected(
     solo.lead(2)
     term = solo.node.term
     solo.step(replace(append_reply(3, 1, term, 1), suspect=True))
-    assert solo.node.member_suspect(replica(3))
+    assert solo.node.is_member_suspect(replica(3))
     with pytest.raises(TransferRefused):
         solo.node.transfer_leadership(replica(3), solo.now)
     solo.step(append_reply(3, 1, term, 1))
     solo.step(replace(append_reply(3, 1, term, 1), suspect=True))
-    assert not solo.node.member_suspect(replica(3))
+    assert not solo.node.is_member_suspect(replica(3))
 
 
 def test_raft_follower_persists_new_term_truncation_and_entries_together_on_a_conflicting_append() -> None:
@@ -314,7 +314,7 @@ def test_restarted_follower_is_probed_again_and_keeps_its_match_index() -> None:
     solo.lead(2)
     solo.acked(2, 4)
     solo.take()
-    solo.node.member_restarted(replica(2))
+    solo.node.on_member_restarted(replica(2))
     sent = [m for m in solo.take() if m.target == replica(2)]
     assert [(type(m), m.prev_index, m.entries) for m in sent if isinstance(m, AppendEntries)] == [
         (AppendEntries, 4, ())
@@ -329,12 +329,12 @@ def test_leader_assumes_a_restarted_follower_may_have_lost_writes_until_it_repli
     solo = Solo([1, 1, 1], term=1)
     solo.lead(2)
     solo.acked(2, 4)
-    solo.node.member_restarted(replica(2), is_new_process=False)
-    assert not solo.node.member_suspect(replica(2))
-    solo.node.member_restarted(replica(2), is_new_process=True)
-    assert solo.node.member_suspect(replica(2))
+    solo.node.on_member_restarted(replica(2), is_new_process=False)
+    assert not solo.node.is_member_suspect(replica(2))
+    solo.node.on_member_restarted(replica(2), is_new_process=True)
+    assert solo.node.is_member_suspect(replica(2))
     solo.acked(2, 4)
-    assert not solo.node.member_suspect(replica(2))
+    assert not solo.node.is_member_suspect(replica(2))
 
 
 def test_follower_commits_only_up_to_the_last_entry_of_the_append() -> None:

@@ -9,7 +9,7 @@ import pytest
 
 from raftmq.common.ids import Term
 from raftmq.core.raft.errors import MembershipRefused
-from raftmq.core.raft.forced_reconfiguration import ERA, era, next_era
+from raftmq.core.raft.forced_reconfiguration import ERA, next_era, recovery_era
 from raftmq.core.raft.types import Role
 
 from .harness import ELECTION, Cluster, members, replica
@@ -37,7 +37,7 @@ def two_of_five() -> Cluster:
 def stand_back(cluster: Cluster, left: Iterable[int], best: int) -> Term:
     term = next_era(Term(max(cluster[one].term for one in left)), replica(best))
     for one in left:
-        cluster[one].stand_back(term, cluster.now)
+        cluster[one].prepare_recovery(term, cluster.now)
     cluster.settle()
     cluster.drop()
     return term
@@ -47,7 +47,7 @@ def test_forced_reconfiguration_makes_the_most_complete_replica_leader() -> None
     cluster = two_of_five()
     held = cluster.log(1)
     term = stand_back(cluster, (1, 2), best=1)
-    cluster[1].lead_alone(term, frozenset({replica(1), replica(2)}), cluster.now)
+    cluster[1].become_sole_voter(term, frozenset({replica(1), replica(2)}), cluster.now)
     cluster.settle()
     assert cluster[1].role is Role.LEADER
     assert cluster[1].commit_index == len(held) + 2, "its own disk is a majority, and all that it has is committed"
@@ -65,7 +65,7 @@ def test_forced_reconfiguration_makes_the_most_complete_replica_leader() -> None
 def test_forced_configuration_survives_a_restart() -> None:
     cluster = two_of_five()
     term = stand_back(cluster, (1, 2), best=1)
-    cluster[1].lead_alone(term, frozenset({replica(2)}), cluster.now)
+    cluster[1].become_sole_voter(term, frozenset({replica(2)}), cluster.now)
     cluster.settle()
     cluster.hosts[1].crash(cluster.now)
     cluster.run(3 * ELECTION, cut=[2, *LOST])
@@ -79,7 +79,7 @@ def test_lost_replica_gets_no_votes_after_a_forced_reconfiguration(has_led: bool
     cluster = two_of_five()
     term = stand_back(cluster, (1, 2), best=1)
     if has_led:
-        cluster[1].lead_alone(term, frozenset({replica(2)}), cluster.now)
+        cluster[1].become_sole_voter(term, frozenset({replica(2)}), cluster.now)
         cluster.settle()
         cluster.run(ELECTION, cut=LOST)
     cluster.run(10 * ELECTION, cut=[4, 5] if not has_led else [1, 4, 5])
@@ -90,25 +90,25 @@ def test_lost_replica_gets_no_votes_after_a_forced_reconfiguration(has_led: bool
 def test_forced_quorum_recovery_allows_only_one_leader_and_only_in_the_term_reserved_for_it() -> None:
     cluster = two_of_five()
     with pytest.raises(MembershipRefused):
-        cluster[1].lead_alone(cluster[1].term, frozenset(), cluster.now)
+        cluster[1].become_sole_voter(cluster[1].term, frozenset(), cluster.now)
     term = stand_back(cluster, (1, 2), best=1)
     with pytest.raises(MembershipRefused):
-        cluster[1].stand_back(term, cluster.now)
+        cluster[1].prepare_recovery(term, cluster.now)
     with pytest.raises(MembershipRefused):
-        cluster[1].lead_alone(Term(term + 1), frozenset(), cluster.now)
-    cluster[1].lead_alone(term, frozenset({replica(2)}), cluster.now)
+        cluster[1].become_sole_voter(Term(term + 1), frozenset(), cluster.now)
+    cluster[1].become_sole_voter(term, frozenset({replica(2)}), cluster.now)
     cluster.settle()
     cluster.exchange(cut=LOST)
     with pytest.raises(MembershipRefused):
-        cluster[2].lead_alone(term, frozenset(), cluster.now)
+        cluster[2].become_sole_voter(term, frozenset(), cluster.now)
     with pytest.raises(MembershipRefused):
-        cluster[1].lead_alone(term, frozenset(), cluster.now)
+        cluster[1].become_sole_voter(term, frozenset(), cluster.now)
 
 
 def test_forced_reconfiguration_gives_each_node_a_distinct_term() -> None:
     newest = Term(7)
     terms = {next_era(newest, replica(number)) for number in range(1, 100)}
     assert len(terms) == 99
-    assert {era(term) for term in terms} == {1}
-    assert era(next_era(max(terms), replica(1))) == 2
+    assert {recovery_era(term) for term in terms} == {1}
+    assert recovery_era(next_era(max(terms), replica(1))) == 2
     assert min(terms) > newest + ERA // 2

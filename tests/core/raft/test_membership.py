@@ -12,12 +12,12 @@ from raftmq.core.raft.errors import MembershipRefused
 from raftmq.core.raft.membership import (
     MembershipLog,
     VoteResult,
-    first_step,
-    halves,
-    leave,
+    leave_joint,
     majority,
+    next_configuration,
     quorum_value,
     vote_result,
+    voter_sets,
 )
 from raftmq.core.raft.types import Membership
 
@@ -36,7 +36,7 @@ def configurations(draw: st.DrawFn, joint: bool = True) -> Membership:
 
 
 def is_quorum(membership: Membership, who: frozenset[ReplicaId]) -> bool:
-    return all(len(half & who) >= majority(len(half)) for half in halves(membership))
+    return all(len(half & who) >= majority(len(half)) for half in voter_sets(membership))
 
 
 def quorums(membership: Membership) -> list[frozenset[ReplicaId]]:
@@ -85,10 +85,10 @@ def test_membership_without_voters_has_no_quorum() -> None:
 def test_quorums_of_consecutive_configurations_overlap(current: Membership, target: Membership) -> None:
     """Checklist item 35."""
     try:
-        step = first_step(current, target)
+        step = next_configuration(current, target)
     except MembershipRefused:
         assume(False)
-    path = [current, step, leave(step)] if step.is_joint else [current, step]
+    path = [current, step, leave_joint(step)] if step.is_joint else [current, step]
     assert path[-1] == target
     for before, after in pairwise(path):
         theirs = quorums(after)

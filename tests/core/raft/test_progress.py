@@ -25,8 +25,8 @@ def probing(next_index: int = 11) -> Progress:
 
 def replicating(match: int = 10) -> Progress:
     progress = probing()
-    progress.sent(LogIndex(match), 0, COMMIT, Tick(0))
-    progress.accepted(LogIndex(match), LogIndex(1), Tick(0))
+    progress.note_sent(LogIndex(match), 0, COMMIT, Tick(0))
+    progress.note_accepted(LogIndex(match), LogIndex(1), Tick(0))
     assert progress.state is ProgressState.REPLICATE
     return progress
 
@@ -34,16 +34,16 @@ def replicating(match: int = 10) -> Progress:
 def test_replication_window_is_full_at_max_inflight_entries() -> None:
     progress = replicating()
     last = LogIndex(10_000)
-    progress.sent(LogIndex(10 + CONFIG.max_inflight_entries), 1, COMMIT, Tick(0))
+    progress.note_sent(LogIndex(10 + CONFIG.max_inflight_entries), 1, COMMIT, Tick(0))
     assert not progress.may_send(last, COMMIT, Tick(0))
-    progress.accepted(LogIndex(11), LogIndex(1), Tick(0))
+    progress.note_accepted(LogIndex(11), LogIndex(1), Tick(0))
     assert progress.may_send(last, COMMIT, Tick(0))
 
 
 def test_replication_probe_is_not_repeated_before_its_retry_time() -> None:
     progress = probing()
     assert progress.may_send(LAST, COMMIT, Tick(0))
-    progress.sent(LogIndex(12), 5, COMMIT, Tick(7))
+    progress.note_sent(LogIndex(12), 5, COMMIT, Tick(7))
     assert not progress.may_send(LAST, COMMIT, Tick(0))
     assert progress.retry_at(COMMIT) == 107
     assert not progress.retry(COMMIT, Tick(106))
@@ -57,7 +57,7 @@ def test_probes_of_a_silent_follower_back_off_exponentially() -> None:
     now = 0
     waits = []
     for _ in range(6):
-        progress.sent(LogIndex(10), 0, COMMIT, Tick(now))
+        progress.note_sent(LogIndex(10), 0, COMMIT, Tick(now))
         at = progress.retry_at(COMMIT)
         assert at is not None
         waits.append(at - now)
@@ -65,7 +65,7 @@ def test_probes_of_a_silent_follower_back_off_exponentially() -> None:
         assert progress.retry(COMMIT, at)
     assert waits == [100, 200, 400, 800, 1000, 1000]
     progress.restart()
-    progress.sent(LogIndex(10), 0, COMMIT, Tick(now))
+    progress.note_sent(LogIndex(10), 0, COMMIT, Tick(now))
     assert progress.retry_at(COMMIT) == now + 100
 
 
@@ -74,29 +74,29 @@ def test_follower_accepting_an_append_probe_lets_the_leader_pipeline_up_to_the_i
     assert (progress.match_index, progress.next_index) == (10, 11)
     for last in (11, 12, 13):
         assert progress.may_send(LAST, COMMIT, Tick(0))
-        progress.sent(LogIndex(last), 1, COMMIT, Tick(0))
+        progress.note_sent(LogIndex(last), 1, COMMIT, Tick(0))
     assert progress.window_full
     assert not progress.may_send(LAST, COMMIT, Tick(0))
-    progress.accepted(LogIndex(12), LogIndex(1), Tick(5))
+    progress.note_accepted(LogIndex(12), LogIndex(1), Tick(5))
     assert progress.status(False).in_flight == 1
     assert progress.may_send(LAST, COMMIT, Tick(0))
 
 
 def test_rejected_append_lowers_next_index_but_not_below_match_index() -> None:
     progress = replicating()
-    progress.sent(LogIndex(15), 1, COMMIT, Tick(0))
-    assert progress.rejected(LogIndex(15), LogIndex(2))
+    progress.note_sent(LogIndex(15), 1, COMMIT, Tick(0))
+    assert progress.note_rejected(LogIndex(15), LogIndex(2))
     assert (progress.state, progress.next_index) == (ProgressState.PROBE, 11)
-    assert not progress.rejected(LogIndex(15), LogIndex(2)), "the same rejection twice"
-    assert not progress.rejected(LogIndex(10), LogIndex(2)), "what is acknowledged cannot be refused"
+    assert not progress.note_rejected(LogIndex(15), LogIndex(2)), "the same rejection twice"
+    assert not progress.note_rejected(LogIndex(10), LogIndex(2)), "what is acknowledged cannot be refused"
 
 
 def stalled() -> Progress:
     """Return a member whose window is full with entries 11 to 13, all sent at tick 0."""
     progress = replicating()
-    progress.confirmed_commit(COMMIT)
+    progress.note_commit_known(COMMIT)
     for last in (11, 12, 13):
-        progress.sent(LogIndex(last), 1, COMMIT, Tick(0))
+        progress.note_sent(LogIndex(last), 1, COMMIT, Tick(0))
     return progress
 
 
@@ -110,19 +110,19 @@ def test_raft_leader_sends_an_empty_append_when_in_flight_appends_stay_unanswere
         assert progress.retry(COMMIT, at)
         assert progress.may_send(LAST, COMMIT, at)
         assert (progress.next_index, progress.wants_entries) == (14, False)
-        progress.sent(LogIndex(13), 0, COMMIT, at)
+        progress.note_sent(LogIndex(13), 0, COMMIT, at)
         assert not progress.may_send(LAST, COMMIT, at)
         checks.append(at)
     assert checks == [500, 1500, 2500]
-    progress.accepted(LogIndex(11), LogIndex(1), Tick(2600))
+    progress.note_accepted(LogIndex(11), LogIndex(1), Tick(2600))
     assert (progress.next_index, progress.wants_entries, progress.retry_at(COMMIT)) == (14, True, 3100)
 
 
 def test_raft_leader_resends_in_flight_entries_if_the_follower_rejects_its_empty_append_probe() -> None:
     progress = stalled()
     progress.retry(COMMIT, Tick(500))
-    progress.sent(LogIndex(13), 0, COMMIT, Tick(500))
-    assert progress.rejected(LogIndex(13), LogIndex(11))
+    progress.note_sent(LogIndex(13), 0, COMMIT, Tick(500))
+    assert progress.note_rejected(LogIndex(13), LogIndex(11))
     assert (progress.next_index, progress.wants_entries) == (12, True)
     assert progress.may_send(LAST, COMMIT, Tick(500))
 
@@ -131,16 +131,16 @@ def test_appends_pause_until_the_follower_installs_its_snapshot() -> None:
     progress = probing(5)
     progress.snapshot_ordered(LogIndex(12), Tick(0))
     assert not progress.may_send(LAST, COMMIT, Tick(0))
-    assert not progress.rejected(LogIndex(4), LogIndex(0))
-    progress.accepted(LogIndex(3), LogIndex(8), Tick(0))
+    assert not progress.note_rejected(LogIndex(4), LogIndex(0))
+    progress.note_accepted(LogIndex(3), LogIndex(8), Tick(0))
     assert progress.state is ProgressState.SNAPSHOT
-    progress.accepted(LogIndex(12), LogIndex(8), Tick(0))
+    progress.note_accepted(LogIndex(12), LogIndex(8), Tick(0))
     assert (progress.state, progress.next_index) == (ProgressState.PROBE, 13)
 
 
 def test_raft_leader_keeps_a_restarted_followers_match_index_and_goes_back_to_probing_it() -> None:
     progress = replicating()
-    progress.sent(LogIndex(15), 1, COMMIT, Tick(0))
+    progress.note_sent(LogIndex(15), 1, COMMIT, Tick(0))
     progress.restart()
     assert (progress.state, progress.match_index, progress.next_index) == (ProgressState.PROBE, 10, 11)
     unknown = probing(900)
@@ -166,13 +166,13 @@ def test_follower_progress_invariants_hold_under_random_events(events: list[tupl
     for verb, number in events:
         if verb == "send" and progress.may_send(LAST, COMMIT, Tick(0)):
             end = min(LAST, progress.next_index + number % 3) if progress.wants_entries else progress.next_index - 1
-            progress.sent(LogIndex(end), number, COMMIT, Tick(now))
+            progress.note_sent(LogIndex(end), number, COMMIT, Tick(now))
         elif verb == "accept":
-            progress.accepted(LogIndex(min(number, LAST)), LogIndex(1), Tick(now))
+            progress.note_accepted(LogIndex(min(number, LAST)), LogIndex(1), Tick(now))
             match = max(match, min(number, LAST))
         elif verb == "reject":
             before = progress.next_index
-            if progress.rejected(LogIndex(number), LogIndex(max(number - 3, 0))):
+            if progress.note_rejected(LogIndex(number), LogIndex(max(number - 3, 0))):
                 assert progress.next_index <= before
         elif verb == "retry":
             progress.retry(COMMIT, Tick(now))
@@ -181,7 +181,7 @@ def test_follower_progress_invariants_hold_under_random_events(events: list[tupl
         elif verb == "restart":
             progress.restart()
         elif verb == "poke":
-            progress.poke()
+            progress.allow_one_message()
         now += number * 20
         status = progress.status(is_learner=False)
         assert status.match_index == match
@@ -199,9 +199,9 @@ def test_leader_always_schedules_a_retry_when_replication_to_a_lagging_follower_
     now = 0
     for verb, number in events:
         if verb == "send" and progress.may_send(LAST, COMMIT, Tick(0)):
-            progress.sent(LogIndex(progress.next_index - (not progress.wants_entries)), 12, COMMIT, Tick(now))
+            progress.note_sent(LogIndex(progress.next_index - (not progress.wants_entries)), 12, COMMIT, Tick(now))
         elif verb == "accept":
-            progress.accepted(LogIndex(number % 12), LogIndex(1), Tick(now))
+            progress.note_accepted(LogIndex(number % 12), LogIndex(1), Tick(now))
         elif verb == "retry":
             progress.retry(COMMIT, Tick(now))
         elif verb == "snapshot":

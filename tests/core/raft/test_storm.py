@@ -128,5 +128,5 @@ def test_raft_fault_simulation_catches_a_follower_that_truncates_entries_without
 def test_raft_fault_simulation_catches_a_durable_index_that_ignores_log_truncation(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(Durability, "truncated", lambda self, index: None)
+    monkeypatch.setattr(Durability, "note_truncated", lambda self, index: None)
     assert "not durable" in first_violation(range(100))

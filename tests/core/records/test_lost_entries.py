@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from itertools import product
 
-from raftmq.core.records.lost_entries import MissingRun, Permission, Prospect, permission_to_replace, prospect_of
+from raftmq.core.records.lost_entries import MissingRun, Permission, Prospect, permission_to_replace, recovery_prospect
 
 INDEXES = range(10, 12)
 OFFSETS = range(100, 105)
@@ -26,7 +26,7 @@ REPLACED = [(run, named) for run, named in CASES if permission_to_replace(run, n
 
 
 def test_log_repair_test_cases_cover_every_repair_status_and_every_reason_to_give_up_a_lost_entry():
-    assert set(map(prospect_of, RUNS)) == set(Prospect)
+    assert set(map(recovery_prospect, RUNS)) == set(Prospect)
     assert {permission_to_replace(*case) for case in REPLACED} == set(Permission)
 
 

@@ -16,12 +16,12 @@ def test_both_zstd_implementations_read_each_others_frames(size: int) -> None:
     raw = (b"order 7, " * size)[:size]
     stream = zstandard.ZstdCompressor(write_checksum=True).compressobj()
     for frame in (*(codec.compress(raw, 3) for codec in CODECS), stream.compress(raw) + stream.flush()):
-        assert zstd_stdlib.declared(frame) == zstd_zstandard.declared(frame)
-        assert zstd_stdlib.framing(frame) == zstd_zstandard.framing(frame)
+        assert zstd_stdlib.frame_parameters(frame) == zstd_zstandard.frame_parameters(frame)
+        assert zstd_stdlib.frame_layout(frame) == zstd_zstandard.frame_layout(frame)
         for codec in CODECS:
             assert codec.decompress(frame, size, RAW_SIZE_MAX) == raw
             assert codec.decompress_start(frame, 200, RAW_SIZE_MAX) == raw[:200]
-    assert zstd_zstandard.declared(zstd_stdlib.compress(raw, 3))[2] == size
+    assert zstd_zstandard.frame_parameters(zstd_stdlib.compress(raw, 3))[2] == size
 
 
 def test_stdlib_zstd_rejects_malformed_or_oversized_frames() -> None:
@@ -34,4 +34,4 @@ def test_stdlib_zstd_rejects_malformed_or_oversized_frames() -> None:
             zstd_stdlib.decompress(data, size, RAW_SIZE_MAX)
     for data in (b"", frame[:5], b"junk" * 9, b"\x50\x2a\x4d\x18" + bytes(4)):
         with pytest.raises(zstd_stdlib.Error):
-            zstd_stdlib.declared(data)
+            zstd_stdlib.frame_parameters(data)

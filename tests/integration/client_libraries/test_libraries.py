@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from raftmq.cli.local_cluster import LocalCluster
-from raftmq.client._net.login import by_password
+from raftmq.client._net.login import log_in_with_password
 from raftmq.common.tls.client import open_channel
 from raftmq.testing.cluster_launcher import configuration
 from raftmq.v1 import access_pb2_grpc
@@ -56,7 +56,7 @@ async def environment(secured: Secured, other_clusters: dict[str, str]) -> dict[
     await secured.admin.users.add("bob", PASSWORD)
     async with open_channel(secured.cluster.bootstrap.split(",")[0], secured.files / "admin.pem", ()) as channel:
         login = access_pb2_grpc.AccessStub(channel).Login
-        tokens = [(await by_password(user, PASSWORD, login())).token for user in ("alice", "bob")]
+        tokens = [(await log_in_with_password(user, PASSWORD, login())).token for user in ("alice", "bob")]
     (secured.files / "sessions.txt").write_text("\n".join(tokens))
     return secured.admin_environment | other_clusters | {"RAFTMQ_TEST_FILES": str(secured.files)}
 

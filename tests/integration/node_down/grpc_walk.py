@@ -235,7 +235,7 @@ async def _access(call: Caller) -> None:
     await call("Access.WhoAmI")
     login = call.stream("Access.Login")
     scram = ClientExchange(SCRAM, "billing", "correct horse battery")
-    await login.write(access_pb2.LoginRequest(mechanism=SCRAM, data=scram.first()))
+    await login.write(access_pb2.LoginRequest(mechanism=SCRAM, data=scram.first_message()))
     await login.write(access_pb2.LoginRequest(data=scram.proof((await login.read()).data)))
     await call("Access.Logout", token=(await login.read()).session.token)
     await call.rejected("PRECONDITION_FAILED", "Access.CreateAccessKey", user="billing")  # it needs TLS

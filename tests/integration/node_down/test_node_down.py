@@ -10,7 +10,7 @@ from raftmq.common.ids import NodeId
 from raftmq.protocols.kafka.wire.message_schemas import APIS
 from raftmq.protocols.sqs import operations as sqs
 from raftmq.protocols.sqs.sns import operations as sns
-from raftmq.testing.cluster_launcher import started
+from raftmq.testing.cluster_launcher import running_cluster
 from tests.integration.clusters import configuration, show_logs
 from tests.integration.node_down import amqp_walk, grpc_walk, kafka_walk, sqs_walk
 from tests.protocols.amqp.client import until
@@ -21,7 +21,7 @@ pytestmark = pytest.mark.integration
 async def test_all_client_apis_work_with_one_of_three_nodes_down_and_the_node_catches_up(tmp_path, request):
     cluster = LocalCluster(configuration(tmp_path))
     request.addfinalizer(lambda: show_logs(cluster))
-    async with started(cluster), raftmq.connect(cluster.bootstrap) as client:
+    async with running_cluster(cluster), raftmq.connect(cluster.bootstrap) as client:
         await client.admin.create_topic("existing", partitions=3)
         down = NodeId((await client.cluster.describe()).controller)
         await cluster.kill(down)

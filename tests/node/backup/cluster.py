@@ -83,7 +83,7 @@ class MetadataWriter:
 
 
 class Running:
-    """A ``job.Source`` for the original cluster. It calls ``before_log`` before reading each part of a log."""
+    """A ``job.BackupSource`` for the original cluster. It calls ``before_log`` before reading each part of a log."""
 
     def __init__(self, world: World, metadata: MetadataWriter) -> None:
         self.world = world

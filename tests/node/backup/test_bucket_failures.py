@@ -130,7 +130,7 @@ async def test_incremental_backup_does_not_upload_records_again_when_a_log_read_
     sizes = []
     for _ in range(3):
         bucket.now_ms += MINUTE_MS
-        sizes.append((await backup.take()).stored_bytes)
+        sizes.append((await backup.take_restore_point()).stored_bytes)
     assert max(sizes[1:]) < 3_000 < sizes[0]
 
 

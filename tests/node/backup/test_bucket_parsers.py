@@ -12,7 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raftmq.node.backup.bucket import layout
-from raftmq.node.backup.bucket.encoding import ChainCodec, Key, digest_of, part_of
+from raftmq.node.backup.bucket.encoding import ChainCodec, Key, decode_block, digest_of
 from raftmq.node.backup.bucket.expiry import expired_chains
 from raftmq.node.backup.file_format import DamagedBackup, NoBackup
 
@@ -28,7 +28,7 @@ def test_fuzzed_backup_object_key_is_ignored_or_round_trips_through_the_parser(v
     key = valid[:at] + text + valid[at + len(text) :]
     for point in layout.points_in([key]):
         assert point.key == key
-        layout.shown_time(point.ended_ms)
+        layout.format_end_time(point.ended_ms)
     assert expired_chains([key], 2**60) == set()
 
 
@@ -39,7 +39,7 @@ def test_arbitrary_backup_object_decodes_or_raises_damaged_backup(data: bytes, f
     with suppress(DamagedBackup):
         ChainCodec("chain", key).decode_manifest(body + digest_of(body), "name")
     with suppress(DamagedBackup):
-        part_of(data)
+        decode_block(data)
 
 
 def test_newer_backup_format_is_not_reported_as_damage() -> None:

@@ -11,7 +11,7 @@ from raftmq.core.records.compacted_segment import SegmentRow
 from raftmq.node.backup.backup_reader import check
 from raftmq.node.backup.file_format import COMPACTED_FORMAT, read_manifest
 from raftmq.node.backup.job import BackupJob
-from raftmq.node.backup.offline_reader import opened
+from raftmq.node.backup.offline_reader import open_data_directory
 from raftmq.node.partition.compaction.policy import Compaction
 from raftmq.node.storage.verify import verify
 from tests.node.backup.cluster import Running, back_up, config, restored, running, started
@@ -97,7 +97,7 @@ async def test_offline_backup_of_a_stopped_node_includes_its_compacted_segment(
     await back_up(source, tmp_path / "b")
     restore(tmp_path / "b", tmp_path / "n1")
     assert verify(tmp_path / "n1").is_sound
-    with opened(tmp_path / "n1") as found:
+    with open_data_directory(tmp_path / "n1") as found:
         await BackupJob(found, tmp_path / "again", lambda: 1).run("n1", found.cluster_id)
     assert check(tmp_path / "again").is_sound
     new = Table(started(restored(tmp_path / "again", config(1, 2, 3))))

@@ -15,7 +15,7 @@ from raftmq.common.ids import GroupId, Offset
 from raftmq.errors import PreconditionFailed
 from raftmq.mirror import state_catalog
 from raftmq.mirror.batch_builder import pack
-from raftmq.mirror.connection import Connection
+from raftmq.mirror.connection import MirrorConnection
 from raftmq.mirror.destination import Destination
 from raftmq.mirror.source import SourceTopic
 from raftmq.node.backup.backup_reader import open_backup
@@ -58,7 +58,7 @@ def restored(original: Cluster, bucket: Bucket, point: Point) -> Iterator[Cluste
 
 async def definitions(client: Client) -> dict[str, Any]:
     kinds = state_catalog.copied_definitions(state_catalog.OPTIONS)
-    return {one.kind: await one.export(Connection(client)) for one in kinds}
+    return {one.kind: await one.export(MirrorConnection(client)) for one in kinds}
 
 
 def contents(directory: Path) -> dict[str, tuple[list[Any], list[Any]]]:

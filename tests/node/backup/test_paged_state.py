@@ -12,7 +12,7 @@ from raftmq.core.partition.message_id_pages import PAGE_IDS
 from raftmq.node.backup.backup_reader import check
 from raftmq.node.backup.file_format import MANIFEST, PAGED_FORMAT
 from raftmq.node.backup.job import BackupJob
-from raftmq.node.backup.offline_reader import opened
+from raftmq.node.backup.offline_reader import open_data_directory
 from raftmq.node.replica.log import Proposal
 from raftmq.node.storage.verify import verify
 from tests.node.backup.cluster import back_up, config, restored, running, started
@@ -44,7 +44,7 @@ async def test_deduplication_ids_paged_to_disk_survive_online_and_offline_backup
 
     restore(tmp_path / "paged", tmp_path / "n1")
     assert verify(tmp_path / "n1").is_sound
-    with opened(tmp_path / "n1") as found:
+    with open_data_directory(tmp_path / "n1") as found:
         await BackupJob(found, tmp_path / "again", lambda: 1).run("n1", found.cluster_id)
     assert check(tmp_path / "again").is_sound
     ids = started(restored(tmp_path / "again", config(1, 2, 3))).group(1).machine.message_ids

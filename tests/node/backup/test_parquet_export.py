@@ -14,7 +14,7 @@ from raftmq.client import Client
 from raftmq.common import rpc_methods
 from raftmq.core.records import kafka_batch
 from raftmq.core.records.batch import make_batch
-from raftmq.mirror.connection import Connection
+from raftmq.mirror.connection import MirrorConnection
 from raftmq.node.backup.backup_reader import open_backup
 from raftmq.node.backup.file_format import DamagedBackup, NoBackup, path_of
 from raftmq.node.backup.job import BackupJob
@@ -93,7 +93,7 @@ def test_parquet_export_keeps_headers_nulls_and_timestamps_of_both_batch_formats
         await client.admin.create_topic(TOPIC, partitions=1)
         for batch in (native, kafka):
             request = broker_pb2.ProduceRequest(topic=TOPIC, partition=0, batch=batch)
-            await Connection(client).write(rpc_methods.PRODUCE, request)
+            await MirrorConnection(client).write(rpc_methods.PRODUCE, request)
         await BackupJob(client.backups, tmp_path / "b", lambda: NOW_MS).run("old", client.cluster_id)
 
     simulate(fill)

@@ -14,7 +14,7 @@ from raftmq.core.records.log_entry import CHAIN_START, LogEntry, seal
 from raftmq.core.transactions.commands import VERSION, Changes, End, Enlist, TakeOver, encode
 from raftmq.core.transactions.state_machine import TransactionsMachine
 from raftmq.core.transactions.transaction import State
-from raftmq.node.backup.restore_log_fixups import LogAppender, adapt, match_promotion, regrouped
+from raftmq.node.backup.restore_log_fixups import LogAppender, adapt, adapt_consumer_groups, match_promotion
 from tests.core.consumer_groups.build import Log, joining, key
 from tests.support.metadata.balance_plan import cluster, topic
 from tests.support.partition.transactions import SHOP, TILL, Partition, numbered
@@ -53,7 +53,7 @@ def test_restore_makes_a_mirror_partition_writable_if_its_topic_was_promoted_mid
     partition.put(numbered(SHOP, 3, 0))
     log = LogAppender(sealed(partition.put(numbered(SHOP, 3, 1))))
     machine = partition.machine
-    machine.mirror = machine.mirror.demoted(2, machine.next_offset)
+    machine.mirror = machine.mirror.as_demoted(2, machine.next_offset)
     orders = topic(cluster(""), "orders", (1,)).topics["orders"]
     match_promotion(log, machine, replace(orders, mirror_source=source, mirror_epoch=2))
     for entry in log.added:
@@ -89,7 +89,7 @@ def test_restore_empties_consumer_groups_and_clamps_offsets_to_the_log_end() -> 
     log.do(joining("one"))
     log.do(Commit("one", 1, ((key(0), Position(10)), (key(1), Position(3, "kept")))))
     log.do(Commit("one", 1, ((key(1), Position(9)),), producer_id=ProducerId(1001), producer_epoch=4))
-    (changes,) = regrouped(log.machine, {key(0): Offset(7), key(1): Offset(7)})
+    (changes,) = adapt_consumer_groups(log.machine, {key(0): Offset(7), key(1): Offset(7)})
     for name, change in changes.changes:
         log.do(change, group=name)
     assert not log.group.members
@@ -97,4 +97,4 @@ def test_restore_empties_consumer_groups_and_clamps_offsets_to_the_log_end() -> 
     assert {where: offset.position for where, offset in log.group.offsets.items()} == {
         key(0): Position(7), key(1): Position(3, "kept"),
     }  # fmt: skip
-    assert list(regrouped(log.machine, {key(0): Offset(7)})) == []
+    assert list(adapt_consumer_groups(log.machine, {key(0): Offset(7)})) == []

@@ -17,7 +17,7 @@ from raftmq.core.metadata.queue_groups import QueueGroupSet
 from raftmq.core.metadata.topics import AlterTopic, TopicPolicy, alter_topic
 from raftmq.core.records.state_machine import TopicKind
 from raftmq.node.backup.restore_plan import RestorePlan, plan
-from raftmq.node.backup.stages import in_stages
+from raftmq.node.backup.stages import split_into_stages
 from raftmq.settings import QueueSettings
 from tests.node.backup.cluster import config, created, disk, registered
 
@@ -104,7 +104,7 @@ def test_restore_ends_running_operations_and_unfences_all_nodes() -> None:
         ),
         config(1, 2, 3),
     )
-    assert new.image.running() == []
+    assert new.image.running_operations() == []
     assert all(partition.move is None for partition in new.image.topics["orders"].partitions)
     assert not any(node.leaving or node.fenced for node in new.image.nodes.values())
 
@@ -122,7 +122,12 @@ def test_backup_reads_offsets_first_and_dead_letter_topics_after_their_sources()
         for number, topic, target in ((1, 3, "z"), (2, 2, "a"))
     ]
     known = image(groups, created(2, "z", 2), created(3, "b", 3), created(4, "a", 4), *letters)
-    assert [[one.topic.name for one in stage] for stage in in_stages(known)] == [["__groups"], ["b"], ["z"], ["a"]]
+    assert [[one.topic.name for one in stage] for stage in split_into_stages(known)] == [
+        ["__groups"],
+        ["b"],
+        ["z"],
+        ["a"],
+    ]
 
 
 def test_backup_order_follows_dead_letter_exchanges_and_handles_cycles() -> None:
@@ -132,4 +137,4 @@ def test_backup_order_follows_dead_letter_exchanges_and_handles_cycles() -> None
         ExchangeDeclared("other", ExchangeKind.FANOUT), ExchangeDeclared("dead", ExchangeKind.FANOUT, "other"),
         BindingAdded("dead", Binding("z")), BindingAdded("other", Binding("a")),
     )  # fmt: skip
-    assert [[one.topic.name for one in stage] for stage in in_stages(known)] == [[], ["b", "z"], ["a"]]
+    assert [[one.topic.name for one in stage] for stage in split_into_stages(known)] == [[], ["b", "z"], ["a"]]

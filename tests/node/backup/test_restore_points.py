@@ -88,7 +88,7 @@ async def test_compacted_segment_is_backed_up_again_only_after_a_compaction(buck
         world.run(4 * TRIM_INTERVAL)
         assert settled(world)
         bucket.now_ms += 1
-        taken = await backup.take()
+        taken = await backup.take_restore_point()
         sizes.append(taken.stored_bytes)
         copy = Table(started(restored(await bucket.download(taken.point), config(1))))
         copy.written = table.written

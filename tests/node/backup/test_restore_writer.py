@@ -11,7 +11,7 @@ from raftmq.node.backup import restore_writer
 from raftmq.node.backup.backup_reader import check
 from raftmq.node.backup.file_format import NoBackup
 from raftmq.node.backup.job import BackupJob
-from raftmq.node.backup.offline_reader import opened
+from raftmq.node.backup.offline_reader import open_data_directory
 from raftmq.node.backup.restore_writer import UNFINISHED, check_restore_id, new_restore_id
 from raftmq.node.controller.cluster_bootstrap import known_formation
 from raftmq.node.io_interfaces import StorageRefused
@@ -82,7 +82,7 @@ def test_node_rejects_the_data_directory_of_an_interrupted_restore(
 async def test_data_directory_of_a_stopped_node_can_be_backed_up(backup: Path, tmp_path: Path) -> None:
     """The backup also has the entries after the stored state: here, the entry that lists the new replicas."""
     restore(backup, tmp_path / "n1")
-    with opened(tmp_path / "n1") as disk:
+    with open_data_directory(tmp_path / "n1") as disk:
         await BackupJob(disk, tmp_path / "again", lambda: 1).run("n1", disk.cluster_id)
     before = check(backup)
     again = check(tmp_path / "again")
@@ -95,7 +95,7 @@ async def test_data_directory_of_a_stopped_node_can_be_backed_up(backup: Path, t
     assert again.manifest.files[1].last_index == before.manifest.files[1].last_index + 1
     assert verify(tmp_path / "n1").is_sound, "nothing is changed on it"
     for wrong in (tmp_path / "nowhere", tmp_path):
-        with pytest.raises(StorageRefused), opened(wrong):
+        with pytest.raises(StorageRefused), open_data_directory(wrong):
             pass
 
 

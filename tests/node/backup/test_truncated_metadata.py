@@ -75,7 +75,7 @@ class Truncating(Running):
         anchor = Anchor(removed.term, removed.chain) if self.start > 1 else Anchor()
         meta = SnapshotMeta(kept[-1].index, kept[-1].term, Membership(frozenset({disk(1)})))
         head = SnapshotHead(meta, kept[-1].chain, self.start, anchor, self.start)
-        state = OutgoingSnapshot(Generation(1), head, self.replayed().all_rows()).ending(part_bytes=100)
+        state = OutgoingSnapshot(Generation(1), head, self.replayed().all_rows()).state_parts(part_bytes=100)
         for part in [head, *state, *(SnapshotEntries((entry,)) for entry in kept)][: self.parts_max]:
             yield encode_part(part).SerializeToString()
 
@@ -101,7 +101,7 @@ async def test_restore_has_the_newest_metadata_despite_metadata_log_truncation(
         assert group is not None
         assert isinstance(group.machine, MetadataMachine)
         assert group.row.raft_start == source.start
-        assert group.machine.image.at(planned.version) == planned
+        assert group.machine.image.with_version(planned.version) == planned
 
 
 async def test_incomplete_metadata_snapshot_fails_the_backup(tmp_path: Path) -> None:

@@ -32,7 +32,7 @@ from raftmq.core.partition.queues.settings import QueueSettings
 from raftmq.core.partition.state_machine import PartitionMachine
 from raftmq.core.partition.transactions import BatchFilter
 from raftmq.core.raft.types import EntryKind, Membership, SnapshotMeta
-from raftmq.core.records.batch import CheckedBatch, check_batch, in_transaction, make_batch, transaction_end
+from raftmq.core.records.batch import CheckedBatch, check_batch, in_transaction, make_batch, transaction_marker
 from raftmq.core.records.log_entry import CHAIN_START, LogEntry, seal
 from raftmq.core.records.state_machine import TopicKind
 from raftmq.core.state_machine_factory import new_machine
@@ -108,7 +108,7 @@ class Log:
             anchor = Anchor(last.term, last.chain, last.next_offset, last.log_tick, last.wall_ms)
         meta = SnapshotMeta(end.index, end.term, Membership(frozenset({disk(1)})))
         head = SnapshotHead(meta, end.chain, self.start, anchor, self.start)
-        return [head, *OutgoingSnapshot(Generation(1), head, self.machine.all_rows()).ending()]
+        return [head, *OutgoingSnapshot(Generation(1), head, self.machine.all_rows()).state_parts()]
 
 
 def batch_of(message_id: str, count: int = 1) -> CheckedBatch:
@@ -116,7 +116,7 @@ def batch_of(message_id: str, count: int = 1) -> CheckedBatch:
 
 
 class TransactingCluster:
-    """Implements ``job.Source``. Each client is a generator that yields between the entries that it causes."""
+    """Implements ``job.BackupSource``. Each client is a generator that yields between the entries that it causes."""
 
     def __init__(self, seed: int = 0, steps_max: int = 25) -> None:
         self.rng = Random(seed)
@@ -196,7 +196,7 @@ class TransactingCluster:
             marker = groups.EndTransaction(end.producer_id, end.epoch_after, end.commit, is_new_epoch, end.number)
             self.change_group(consumer_group, marker)
         else:
-            batch = transaction_end(end.producer_id, end.epoch_after, 1, 1, commit=end.commit, number=end.number)
+            batch = transaction_marker(end.producer_id, end.epoch_after, 1, 1, commit=end.commit, number=end.number)
             self.logs[group].append(batch)
 
     def finish(self, name: str, row: Transaction) -> Transaction:
@@ -248,7 +248,7 @@ class TransactingCluster:
                 self.logs[self.rng.choice([OFFSETS, *COORDINATORS])].truncate()
             yield
 
-    # -- taking.Source -----------------------------------------------------------------------------------------------
+    # -- job.BackupSource --------------------------------------------------------------------------------------------
 
     async def log_ends(self, group_ids: Sequence[int]) -> dict[int, tuple[int, bytes]]:
         self.run(self.rng.randint(0, self.steps_max))

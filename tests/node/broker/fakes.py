@@ -39,7 +39,7 @@ from raftmq.node.coordinator.transactions import TransactionCoordinator
 from raftmq.node.io_interfaces import BatchRow, DiskLevel
 from raftmq.node.partition.leader.append import Ack, Acks, AppendRequest, Done
 from raftmq.node.partition.leader.transactions import Enlistment
-from raftmq.node.partition.partition_reader import Fetched, OffsetBounds, Visibility
+from raftmq.node.partition.partition_reader import FetchResult, OffsetBounds, Visibility
 from raftmq.node.replica.leadership import Leadership
 from raftmq.node.replica.liveness.heartbeats import NodeHeartbeats
 from raftmq.node.replica.repair.repairer import Repairer
@@ -197,7 +197,7 @@ class FakeHost(FakeReplicas):
     def evicted_at(self, group_id: GroupId, offset: Offset) -> int | None:
         return None
 
-    def disk_of(self, node: NodeId) -> DiskLevel:
+    def disk_level_of(self, node: NodeId) -> DiskLevel:
         return DiskLevel.LOW if node == 2 else DiskLevel.AMPLE
 
     def leads(self, group_id: GroupId) -> bool:
@@ -247,7 +247,7 @@ class FakeHost(FakeReplicas):
         sight: Visibility = Visibility.COMMITTED,
         is_traffic: bool = True,
         memory: object = None,
-    ) -> Fetched:
+    ) -> FetchResult:
         await self._pass(group_id)
         self.asked.append(RecordedFetch(group_id, offset, max_bytes, min_bytes, max_wait_ms))
         while True:
@@ -255,7 +255,7 @@ class FakeHost(FakeReplicas):
             rows = [row for row in log if row.next_offset > offset]
             if rows or not (self.polls and max_wait_ms):
                 following = rows[-1].next_offset if rows else offset
-                return Fetched(rows, self._bounds(group_id), following)
+                return FetchResult(rows, self._bounds(group_id), following)
             await self._look_again()
             await self._pass(group_id)
 
@@ -272,10 +272,10 @@ class FakeHost(FakeReplicas):
         return (group_id, producer_id, epoch) in self.open
 
     @contextmanager
-    def enlisting(self, group_id: GroupId, producer_id: ProducerId) -> Iterator[Enlistment]:
+    def track_enlistment(self, group_id: GroupId, producer_id: ProducerId) -> Iterator[Enlistment]:
         yield Enlistment(producer_id)
 
-    def follows(self, group_id: GroupId) -> bool:
+    def is_in_sync_follower(self, group_id: GroupId) -> bool:
         return group_id in self.following
 
     async def fetch_replica(
@@ -288,17 +288,17 @@ class FakeHost(FakeReplicas):
         min_offset: Offset,
         sight: Visibility = Visibility.COMMITTED,
         memory: object = None,
-    ) -> Fetched:
+    ) -> FetchResult:
         self.replica_reads.append((group_id, offset, min_offset))
         if self.behind:
             raise NotReady("behind")
-        return Fetched([], self._bounds(group_id), offset)
+        return FetchResult([], self._bounds(group_id), offset)
 
     async def bounds(self, group_id: GroupId, timeout_ms: int) -> OffsetBounds:
         await self._pass(group_id)
         return self._bounds(group_id)
 
-    async def reached(self, group_id: GroupId, offset: Offset, wait_ms: int) -> None:
+    async def wait_for_offset(self, group_id: GroupId, offset: Offset, wait_ms: int) -> None:
         self.least.append((group_id, offset, wait_ms))
         if offset > self._bounds(group_id).high_watermark:
             raise NotReady("below", field="min_offset")
@@ -334,7 +334,7 @@ class FakeUpgrade:
         self.held: feature_gates.Hold | None = None
         self.finished: list[tuple[int, bool]] = []
 
-    def hold(self) -> feature_gates.Hold | None:
+    def hold_reason(self) -> feature_gates.Hold | None:
         return self.held
 
     async def finish(self, version: int, timeout_ms: int, *, validate_only: bool = False) -> None:
@@ -370,8 +370,8 @@ class FakeCluster:
     def controller(self) -> tuple[NodeId, Term] | None:
         return None if self.controller_node is None else (NodeId(self.controller_node), Term(4))
 
-    def version_standing(self) -> feature_gates.VersionStatus:
-        return feature_gates.standing(self.image, [])
+    def version_status(self) -> feature_gates.VersionStatus:
+        return feature_gates.version_status(self.image, [])
 
     async def create_topic(self, spec: CreateTopic, timeout_ms: int, *, validate_only: bool = False) -> TopicRecord:
         self._decide()
@@ -411,7 +411,7 @@ class FakeCluster:
         self._decide()
         decided = decide(self.image)
         for event in decided:
-            self.image = self.image.replay(event).at(LogIndex(self.image.version + 1))
+            self.image = self.image.replay(event).with_version(LogIndex(self.image.version + 1))
         return decided
 
     def node_silence_ms(self, node: NodeId) -> int:
@@ -473,10 +473,10 @@ class FakeOperations:
         )
 
     async def balance(self, timeout_ms: int, *, validate_only: bool = False) -> OperationRecord:
-        return self._begin(cluster_operations.balance(self._cluster.image, 2, 1), validate_only)
+        return self._begin(cluster_operations.start_rebalance(self._cluster.image, 2, 1), validate_only)
 
     def moves_left(self, operation: OperationRecord) -> int:
-        return len(cluster_operations.left(self._cluster.image, operation))
+        return len(cluster_operations.partitions_left_to_move(self._cluster.image, operation))
 
     async def cancel(self, operation: int, timeout_ms: int) -> OperationRecord:
         self._replay(cluster_operations.cancel(self._cluster.image, operation))
@@ -488,7 +488,7 @@ class FakeOperations:
             raise UnknownOperation(f"there is no cluster operation {operation}", field="operation_id")
         return found
 
-    def waits(self, operation: OperationRecord) -> str:
+    def waiting_reason_of(self, operation: OperationRecord) -> str:
         return "nobody drives it"
 
     def _begin(self, decided: list[Event], validate_only: bool) -> OperationRecord:
@@ -562,12 +562,12 @@ class FakeQueueGroups:
     def __init__(self, cluster: FakeCluster) -> None:
         self._cluster = cluster
 
-    def known(self, topic: str, name: str) -> QueueGroupRecord | None:
+    def find_group(self, topic: str, name: str) -> QueueGroupRecord | None:
         image = self._cluster.image
         return find(image, image.topics[topic].topic_id, name) if topic in image.topics else None
 
     async def ensure(self, topic: str, name: str, timeout_ms: int) -> QueueGroupRecord:
-        found = self.known(topic, name)
+        found = self.find_group(topic, name)
         if found is None:
             raise NotReady("nobody makes groups here")
         return found

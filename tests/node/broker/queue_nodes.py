@@ -46,7 +46,9 @@ class Queues(Nodes):
         dispatcher = self.node_core(node or self.lead).dispatcher
 
         async def call() -> Any:
-            return await dispatcher.call(BY_PATH[f"/raftmq.v1.{method}"], request, CallContext.starting(90_000, NODE))
+            return await dispatcher.call(
+                BY_PATH[f"/raftmq.v1.{method}"], request, CallContext.for_new_call(90_000, NODE)
+            )
 
         return call()
 
@@ -78,7 +80,7 @@ class Queues(Nodes):
         )
         process = self.process(self.lead)
         task = process.loop.create_task(self.calling("Queue/Receive", request))
-        process._due()
+        process._schedule_turn()
         self.run(1_000)
         return task
 

@@ -22,7 +22,7 @@ class DryRunRecorder:
         self.acl_dry_run = AclDryRun(lambda: self.rules, lambda: self.now)
 
     def look(self, method: str, request: object, caller: Caller = BILLING) -> None:
-        self.acl_dry_run.look(METHODS[method], request, caller)
+        self.acl_dry_run.record_missing(METHODS[method], request, caller)
 
     @property
     def missing(self) -> list[Rule]:
@@ -63,8 +63,8 @@ def test_acl_dry_run_remembers_a_bounded_number_of_would_be_denials_and_expires_
     dry_run.look("Broker.GetMetadata", broker_pb2.GetMetadataRequest(), ANONYMOUS)
     dry_run.look("Access.Login", None, ANONYMOUS)
     client_address.reset(token)
-    assert dry_run.acl_dry_run.nameless() == ["10.0.0.7"]
+    assert dry_run.acl_dry_run.anonymous_hosts() == ["10.0.0.7"]
     dry_run.now = HOSTS_KEPT_S + 1
-    assert dry_run.acl_dry_run.nameless() == []
+    assert dry_run.acl_dry_run.anonymous_hosts() == []
     dry_run.now = USERS_KEPT_S + 1
     assert dry_run.missing == []

@@ -30,7 +30,7 @@ from raftmq.node.broker.dispatch.grpc_server import ClientServer
 from raftmq.node.broker.security.authentication_policy import Admission
 from raftmq.node.broker.security.authorizer import Authorizer
 from raftmq.node.broker.security.identity import Identification
-from raftmq.node.partition.partition_reader import Fetched
+from raftmq.node.partition.partition_reader import FetchResult
 from raftmq.v1 import access_pb2, access_pb2_grpc, broker_pb2, broker_pb2_grpc
 from tests.common.tls.files import write_client
 from tests.node.broker.cluster import Node, running
@@ -52,8 +52,8 @@ def client(node: Node, **who: Any) -> raftmq.Client:
 
 async def test_client_logs_in_once_for_concurrent_calls(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     logins: list[str] = []
-    talk = login.by_password
-    monkeypatch.setattr(login, "by_password", lambda *given: logins.append("") or talk(*given))
+    talk = login.log_in_with_password
+    monkeypatch.setattr(login, "log_in_with_password", lambda *given: logins.append("") or talk(*given))
     async with client(node) as anybody:
         assert await anybody.users.who_am_i() == ""
         await anybody.users.add("billing", PASSWORD)
@@ -187,7 +187,7 @@ async def test_long_poll_fails_if_its_user_is_deleted_while_it_waits(
 
             fetch = node.host.fetch
 
-            async def fetch_late(*asked: Any, **more: Any) -> Fetched:
+            async def fetch_late(*asked: Any, **more: Any) -> FetchResult:
                 await anybody.users.delete("billing")
                 return await fetch(*asked, **more)
 

@@ -13,7 +13,7 @@ from raftmq.errors import KeyRequired
 from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.net.interceptor import CallCounts
 from raftmq.protocols.kafka.produce.produce_handlers import ProduceHandler
-from raftmq.protocols.kafka.session import Session
+from raftmq.protocols.kafka.session import KafkaSession
 from raftmq.protocols.kafka.wire.errors import ErrorCode
 from raftmq.settings import CleanupPolicy
 from raftmq.v1 import broker_pb2, types_pb2
@@ -81,7 +81,7 @@ async def test_kafka_produce_error_gives_the_index_of_the_keyless_record(node: N
     partition = SimpleNamespace(index=0, records=batch_of(records=records))
     data = [SimpleNamespace(name="orders", partition_data=[partition])]
     request = SimpleNamespace(topic_data=data, transactional_id=None, acks=-1, timeout_ms=1_000)
-    response = await handlers.produce(request, 9, Session(node.calls, CallCounts(), "host"))
+    response = await handlers.produce(request, 9, KafkaSession(node.calls, CallCounts(), "host"))
     assert response is not None
     [answer] = response["responses"][0]["partition_responses"]
     assert answer["error_code"] == ErrorCode.INVALID_RECORD

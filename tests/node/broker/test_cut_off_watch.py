@@ -21,7 +21,7 @@ pytestmark = pytest.mark.extended
 
 
 def refusing(cluster: SimCluster) -> set[int]:
-    return {core.me.node for core in cluster.assemblies if core.dispatcher.connections.rejection}
+    return {core.me.node for core in cluster.node_cores if core.dispatcher.connections.rejection}
 
 
 def split(cluster: SimCluster, side: set[int]) -> None:

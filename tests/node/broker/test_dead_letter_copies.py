@@ -24,7 +24,7 @@ from raftmq.core.records.headers import OTHER_HEADERS, join_long_values
 from raftmq.errors import NotLeader, UnknownTopic
 from raftmq.node.broker.queues import dead_letters
 from raftmq.node.broker.queues.dead_letters import BATCH, DeadLetter, DeadLetters
-from raftmq.node.queues.peek import Peeked, PeekRequest
+from raftmq.node.queues.peek import PeekedRecord, PeekRequest
 from raftmq.settings import QueueSettings, TopicSettings
 from raftmq.v1 import broker_pb2, types_pb2
 
@@ -34,7 +34,7 @@ PARTITION = GroupId(9)
 @pytest.fixture(autouse=True)
 def _inspect_the_stub(monkeypatch):
     monkeypatch.setattr(dead_letters, "peek", lambda group, request: group.peek(request))
-    monkeypatch.setattr(dead_letters, "routed", lambda group, most: group.routed(most))
+    monkeypatch.setattr(dead_letters, "routed_dead_letters", lambda group, most: group.routed(most))
 
 
 class Node:
@@ -43,7 +43,7 @@ class Node:
     ``refused`` holds the values that the dead-letter topic rejects.
     """
 
-    def __init__(self, parked: list[Peeked], *, remove: bool = False, **more: Any) -> None:
+    def __init__(self, parked: list[PeekedRecord], *, remove: bool = False, **more: Any) -> None:
         settings = QueueSettings(dead_letter_remove=remove, **more or {"dead_letter_topic": "letters"})
         partition = SimpleNamespace(partition=0, group=PARTITION)
         topic = SimpleNamespace(topic_id=1, name="orders", partitions=(partition,), mirror_source="")
@@ -55,7 +55,7 @@ class Node:
         self.image.exchanges, self.image.partition = {}, lambda _: (topic, partition)
         self.image.users = NO_USERS
         self.parked = parked
-        self.copied_before: list[Peeked] = []
+        self.copied_before: list[PeekedRecord] = []
         self.refused: set[bytes] = set()
         self.silent: dict[str, asyncio.Event] = {}
         """Topics of dead letters that answer nobody before this happens."""
@@ -80,13 +80,13 @@ class Node:
             raise NotLeader("somebody else does")
         return SimpleNamespace(queue=QueueId(record.id), peek=self.peek, routed=self.routed, execute=self.execute)
 
-    async def peek(self, request: PeekRequest) -> tuple[list[Peeked], int | None]:
+    async def peek(self, request: PeekRequest) -> tuple[list[PeekedRecord], int | None]:
         assert request.unrouted
         most = request.messages
         found = [one for one in self.parked if one.offset not in (request.without or ())]
         return found[:most], found[most].offset if len(found) > most else None
 
-    def routed(self, most: int) -> list[Peeked]:
+    def routed(self, most: int) -> list[PeekedRecord]:
         return self.copied_before[:most]
 
     async def execute(self, op: Routed, _timeout_ms: int) -> None:
@@ -103,11 +103,11 @@ class Node:
         self.requests.append(request)
 
 
-def letter(offset: int, **known: Any) -> Peeked:
+def letter(offset: int, **known: Any) -> PeekedRecord:
     record = types_pb2.Record(key=b"ann", value=b"%d" % offset, headers=[types_pb2.Header(name="own", value=b"one")])
     defaults = {"reason": "TOO_MANY_FAILURES", "error": "no such customer", "parked_tick": 77, "record": record}
     values: dict[str, Any] = defaults | known
-    return Peeked(offset, 4, 3, 0, **values)
+    return PeekedRecord(offset, 4, 3, 0, **values)
 
 
 async def test_dead_letter_copy_has_origin_and_reason_headers() -> None:
@@ -131,7 +131,7 @@ async def test_broker_signs_a_forwarded_dead_letter_and_replaces_a_forged_header
     (copy,) = node.requests[0].records
     headers = {header.name: header.value for header in copy.headers}
     assert (headers["raftmq-dead-letter-path"], b"letters" in headers[OTHER_HEADERS]) == (b"orders", True)
-    assert node.image.users.seals.vouch_for(DEAD_LETTER_SEAL, copy, 5)
+    assert node.image.users.seals.is_trusted(DEAD_LETTER_SEAL, copy, 5)
 
 
 async def test_dead_letter_copy_preserves_long_and_excess_headers() -> None:
@@ -307,7 +307,7 @@ def add_dead_letter_exchange(node: Node, **topics: Sequence[str]) -> None:
     node.image.exchanges = {"dead": ExchangeRecord("dead", ExchangeKind.DIRECT, bindings=bindings)}
 
 
-def keyed(offset: int, key: bytes, path: bytes = b"", **known: Any) -> Peeked:
+def keyed(offset: int, key: bytes, path: bytes = b"", **known: Any) -> PeekedRecord:
     record = types_pb2.Record(value=b"%d" % offset)
     record.headers.add(name="raftmq-routing-key", value=key)
     if path:

@@ -67,7 +67,7 @@ class ManualCopyCluster(Queue):
         await settle(queues, group, claims, SettleKind.PARK, reason="again")
 
     def unrouted(self) -> list[int]:
-        return self.machine.queues.groups[QueueId(self.known.id)].parked.unrouted(0, 10)
+        return self.machine.queues.groups[QueueId(self.known.id)].parked.unrouted_offsets(0, 10)
 
 
 class DisabledDeadLetters:

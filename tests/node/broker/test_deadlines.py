@@ -53,17 +53,17 @@ def test_request_durations_below_the_minimum_are_rejected(duration: Duration) ->
 
 
 async def test_call_deadline_can_be_shortened_but_not_extended() -> None:
-    context = CallContext.starting(60_000, ANONYMOUS)
-    assert 1 <= context.within(10) <= 10
-    assert context.within(10**9) <= 60_000
-    assert context.narrowed(10**9) is context
-    narrow = context.narrowed(1_000)
+    context = CallContext.for_new_call(60_000, ANONYMOUS)
+    assert 1 <= context.cap_to_remaining(10) <= 10
+    assert context.cap_to_remaining(10**9) <= 60_000
+    assert context.with_time_limit(10**9) is context
+    narrow = context.with_time_limit(1_000)
     assert narrow.remaining_ms <= 1_000
     assert narrow.deadline < context.deadline
 
 
 async def test_timeout_derived_from_an_expired_request_deadline_is_one_millisecond() -> None:
-    context = CallContext.starting(0, ANONYMOUS, forwarded=True)
+    context = CallContext.for_new_call(0, ANONYMOUS, forwarded=True)
     assert context.remaining_ms == 0
-    assert context.within(500) == 1
-    assert context.narrowed(5).forwarded
+    assert context.cap_to_remaining(500) == 1
+    assert context.with_time_limit(5).forwarded

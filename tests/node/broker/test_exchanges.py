@@ -330,7 +330,7 @@ async def test_publish_fan_out_is_limited_in_topics_records_and_bytes(
 def test_routing_counters_track_a_bounded_number_of_exchanges() -> None:
     counts = RoutingCounts()
     for number in range(COUNTED_MAX + 5):
-        counts.of(str(number)).published += 1
-    counts.of("0").published += 1
+        counts.for_exchange(str(number)).published += 1
+    counts.for_exchange("0").published += 1
     seen = counts.snapshot()
     assert (len(seen), seen["0"].published, seen[OTHERS].published) == (COUNTED_MAX + 1, 2, 5)

@@ -12,7 +12,7 @@ from google.protobuf.message import Message
 from raftmq.common.auth.principals import ANONYMOUS
 from raftmq.errors import Outcome, PreconditionFailed, RaftmqError, Unavailable
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
-from raftmq.node.broker.dispatch.fan_out import Answers, complete, fan_out, is_error, partial
+from raftmq.node.broker.dispatch.fan_out import Answers, complete, fan_out, is_error, partial_results
 from raftmq.v1 import broker_pb2, types_pb2
 from tests.node.broker.cluster import Node, rejection
 
@@ -34,7 +34,7 @@ def answers(given: Answers[int, int]) -> Answers[int, int]:
 async def test_scatter_gather_returns_responses_in_request_order() -> None:
     assert await fan_out([3, 1, 2], double, complete) == [6, 2, 4]
     assert await fan_out([], double, complete) == []
-    [(request, error), other] = await fan_out([-2, 1], double, partial)
+    [(request, error), other] = await fan_out([-2, 1], double, partial_results)
     assert (request, type(error), other) == (-2, Unavailable, (1, 2))
 
 
@@ -57,7 +57,7 @@ async def test_failed_scatter_gather_has_an_unknown_outcome_if_any_of_its_reques
     requests: list[int], outcome: Outcome
 ) -> None:
     with pytest.raises(Unavailable) as caught:
-        await fan_out(requests, double, partial)
+        await fan_out(requests, double, partial_results)
     assert caught.value.outcome is outcome
 
 

@@ -6,7 +6,7 @@ import pytest
 
 from raftmq.core.consumer_groups.types import TopicPartition
 from raftmq.errors import NotReady, Outcome
-from raftmq.node.broker.groups import beat_of, expect_known
+from raftmq.node.broker.groups import expect_known, to_member_heartbeat
 from raftmq.v1 import groups_pb2
 
 IDS = {"orders": 7}
@@ -21,13 +21,13 @@ def test_consumer_heartbeat_resolves_owned_partitions_by_topic_id_or_else_by_top
         groups_pb2.TopicPartitions(topic="orders", partitions=[0, 2]),
         groups_pb2.TopicPartitions(topic="other", topic_id=9, partitions=[1]),
     )
-    assert beat_of(request, IDS).owned == {TopicPartition(7, 0), TopicPartition(7, 2), TopicPartition(9, 1)}
+    assert to_member_heartbeat(request, IDS).owned == {TopicPartition(7, 0), TopicPartition(7, 2), TopicPartition(9, 1)}
     expect_known(request, IDS)
 
 
 def test_consumer_heartbeat_ignores_owned_partitions_of_a_deleted_topic() -> None:
     request = heartbeat(groups_pb2.TopicPartitions(topic="gone", partitions=[0]))
-    assert beat_of(request, IDS).owned == frozenset()
+    assert to_member_heartbeat(request, IDS).owned == frozenset()
 
 
 def test_consumer_heartbeat_naming_a_topic_unknown_to_the_node_fails_as_not_ready() -> None:

@@ -37,8 +37,8 @@ def health(node: Node) -> Any:
 @pytest.mark.parametrize("service", SERVICES)
 async def test_health_check_reports_serving_until_shutdown(node: Node, health: Any, service: str) -> None:
     assert (await health.Check(health_request(service))).status == SERVING
-    node.server.leave()
-    node.server.leave()
+    node.server.announce_shutdown()
+    node.server.announce_shutdown()
     assert (await health.Check(health_request(service))).status == NOT_SERVING
 
 
@@ -51,7 +51,7 @@ async def test_health_check_of_an_unknown_service_is_not_found(health: Any) -> N
 async def test_health_watch_reports_shutdown_and_ends_with_the_listener(node: Node, health: Any) -> None:
     watched = health.Watch(health_request("raftmq.v1.Broker"))
     assert (await watched.read()).status == SERVING
-    node.server.leave()
+    node.server.announce_shutdown()
     assert (await watched.read()).status == NOT_SERVING
     # Much longer than any test may take: the watcher must not use it up.
     await node.server.stop(10_000)
@@ -66,14 +66,14 @@ async def test_health_watch_of_an_unknown_service_stays_open(node: Node, health:
 
 
 async def test_health_watch_opened_during_shutdown_reports_not_serving(node: Node, health: Any) -> None:
-    node.server.leave()
+    node.server.announce_shutdown()
     assert (await health.Watch(health_request("")).read()).status == NOT_SERVING
 
 
 async def test_health_watchers_that_never_read_do_not_block_shutdown(node: Node, health: Any) -> None:
     watchers = [health.Watch(health_request(service)) for service in SERVICES for _ in range(10)]
     await asyncio.gather(*(watcher.initial_metadata() for watcher in watchers))
-    node.server.leave()
+    node.server.announce_shutdown()
     assert (await health.Check(health_request(""))).status == NOT_SERVING
     await node.server.stop(10_000)
 

@@ -22,7 +22,7 @@ from raftmq.node.broker import CallCounts, ClientServer
 from raftmq.node.broker.security.quotas import CLIENT_ID_METADATA
 from raftmq.node.io_interfaces import BatchRow
 from raftmq.node.net import call_queue, call_slots, grpc_acceptors, grpc_internals
-from raftmq.node.net.interceptor import Context, guarded, told
+from raftmq.node.net.interceptor import Context, to_client_error, with_error_status
 from raftmq.v1 import broker_pb2, broker_pb2_grpc, types_pb2
 from tests.node.broker.cluster import MAX_MESSAGE_BYTES, Node, rejection
 
@@ -217,7 +217,7 @@ async def test_calls_beyond_a_connections_window_hold_up_neither_another_connect
         await broker_pb2_grpc.BrokerStub(quiet).Produce(produce())
         with capture_logs() as logs:
             await server.stop(0)
-            assert slots.waiting == 0
+            assert slots.waiting_calls == 0
             await asyncio.gather(*(call.code() for call in flood), *server._acceptors._calls)
     assert logs == []
 
@@ -253,7 +253,7 @@ async def test_cancelled_call_stops_its_handler_and_is_not_counted_as_an_error(n
         return b""
 
     counts = CallCounts()
-    task = asyncio.ensure_future(guarded("m", behaviour, counts)(b"", None))  # type: ignore[arg-type]
+    task = asyncio.ensure_future(with_error_status("m", behaviour, counts)(b"", None))  # type: ignore[arg-type]
     await asyncio.sleep(0)
     task.cancel()
     with pytest.raises(asyncio.CancelledError):
@@ -268,7 +268,7 @@ async def test_client_disconnect_during_a_response_is_not_logged_as_an_error(nod
 
     counts = CallCounts()
     with capture_logs() as logs, pytest.raises(asyncio.CancelledError):
-        await guarded("m", behaviour, counts)(b"", None)  # type: ignore[arg-type]
+        await with_error_status("m", behaviour, counts)(b"", None)  # type: ignore[arg-type]
     assert (logs, counts.snapshot()) == ([], {})
 
 
@@ -281,7 +281,7 @@ async def test_client_disconnect_before_a_rejection_counts_as_a_cancellation(nod
         raise NotEnoughReplicas("1 of 2")
 
     with pytest.raises(asyncio.CancelledError):
-        await guarded("m", behaviour, CallCounts())(b"", cast(Context, Gone()))
+        await with_error_status("m", behaviour, CallCounts())(b"", cast(Context, Gone()))
 
 
 async def test_rejected_request_is_freed_without_garbage_collection(node: Node) -> None:
@@ -301,7 +301,7 @@ async def test_rejected_request_is_freed_without_garbage_collection(node: Node) 
     left = weakref.ref(request)
     gc.disable()
     try:
-        call = guarded("m", behaviour, CallCounts())(request, cast(Context, Ended()))
+        call = with_error_status("m", behaviour, CallCounts())(request, cast(Context, Ended()))
         del request
         with suppress(aio.AbortError):
             await call
@@ -323,7 +323,7 @@ def test_error_sent_to_a_grpc_client_does_not_keep_its_request_in_memory() -> No
             raise NotEnoughReplicas("1 of 2")
         except NotEnoughReplicas as error:
             kept = error
-        assert told("m", kept).reason == kept.reason
+        assert to_client_error("m", kept).reason == kept.reason
         return weakref.ref(request)
 
     gc.disable()

@@ -29,7 +29,7 @@ async def test_lag_metrics_skip_a_leaderless_partition_without_waiting(
     watch = LagWatch(node.coordinator, node.calls, lambda: node.cluster.image, node.clock)
     del node.host.leaders[GroupId(1)]
     monkeypatch.setattr(LeaderRetry, "wait_after", wait)
-    await watch.look()
+    await watch.poll_lag()
     assert [(group, partition) for group, _, partition, _ in watch.known] == [("a", 1), ("a", 2), ("b", 1), ("b", 2)]
 
 
@@ -48,7 +48,7 @@ async def test_lag_metrics_look_up_record_timestamps_only_once_for_idle_consumer
     watch = LagWatch(node.coordinator, node.calls, lambda: node.cluster.image, node.clock)
     for calls in (4, 1):  # the ends, and at first the time of each record that some group has before it
         asked.clear()
-        await watch.look()
+        await watch.poll_lag()
         assert len(asked) == calls
         assert [lag.records for *_, lag in watch.known] == [3, 2, 1, 0] * 5
         assert [lag.age_ms > 0 for *_, lag in watch.known] == [True, True, True, False] * 5

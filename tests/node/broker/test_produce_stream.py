@@ -101,10 +101,10 @@ async def test_produce_stream_requests_count_against_the_memory_limit_until_they
             await call.write(request)
         refused = await call.read()
         assert (refused.correlation_id, type(error_in(refused))) == (101, MemoryPressure)
-        assert budget.used > 600_000
+        assert budget.used_bytes > 600_000
         call.cancel()
         await open_streams(node, 0)
-        assert budget.used == 0
+        assert budget.used_bytes == 0
         node.host.stuck = False
         call = cast(Any, broker_pb2_grpc.BrokerStub(channel)).ProduceStream()
         for request in requests(*(produce(bytes(600_000)) for _ in range(3))):
@@ -113,7 +113,7 @@ async def test_produce_stream_requests_count_against_the_memory_limit_until_they
         await call.done_writing()
         assert await call.read() is EOF
     await server.stop(0)
-    assert budget.used == 0
+    assert budget.used_bytes == 0
 
 
 async def test_empty_produce_stream_ends_without_an_error(node: Node) -> None:

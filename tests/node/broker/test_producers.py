@@ -130,7 +130,7 @@ def test_describe_producers_page_merged_from_several_leaders_equals_that_of_one_
         for number, ones in enumerate(known)
     ]
     far = [one for one in partitions if elsewhere[one.partition]]
-    cut, end = page.cut(far, False)
+    cut, end = page.split_at_limit(far, False)
     behind = [] if end is None else [one.partition for one in far if one.partition > end.partition]
     merged = sorted(
         [
@@ -140,8 +140,8 @@ def test_describe_producers_page_merged_from_several_leaders_equals_that_of_one_
         ],
         key=lambda one: one.partition,
     )
-    whole, whole_end = page.cut(partitions, False)
-    parts, parts_end = page.cut(merged, end is not None)
+    whole, whole_end = page.split_at_limit(partitions, False)
+    parts, parts_end = page.split_at_limit(merged, end is not None)
     assert parts_end == whole_end
     assert [list(part.producers) for part in parts if part.producers] == [
         list(one.producers) for one in whole if one.producers

@@ -167,7 +167,7 @@ async def node(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Node]:
 async def rejection_of(node: Node, name: str, request: Any) -> RaftmqError:
     """Return the error with which the node rejects the request without calling any partition."""
     with pytest.raises(RaftmqError) as refused:
-        await node.calls.target(METHODS[f"Queue.{name}"], request, CallContext.starting(10_000, ANONYMOUS))
+        await node.calls.target(METHODS[f"Queue.{name}"], request, CallContext.for_new_call(10_000, ANONYMOUS))
     assert refused.value.outcome is Outcome.NOT_APPLIED
     return refused.value
 
@@ -185,7 +185,7 @@ async def test_queue_request_rejects_a_missing_or_unknown_topic_or_group(node: N
     assert (await rejection_of(node, name, valid_request(name, topic="nope"))).reason == "UNKNOWN_TOPIC"
     if name == "CancelScheduled":  # without a group it is about all of them
         await node.calls.target(
-            METHODS["Queue.CancelScheduled"], valid_request(name, group=""), CallContext.starting(9, ANONYMOUS)
+            METHODS["Queue.CancelScheduled"], valid_request(name, group=""), CallContext.for_new_call(9, ANONYMOUS)
         )
     else:
         assert (await rejection_of(node, name, valid_request(name, group=""))).field == "group"
@@ -197,7 +197,7 @@ async def test_queue_request_rejects_a_missing_or_unknown_topic_or_group(node: N
 
 @pytest.mark.parametrize("name", list(GOOD))
 async def test_valid_queue_request_is_accepted(node: Node, name: str) -> None:
-    await node.calls.target(METHODS[f"Queue.{name}"], valid_request(name), CallContext.starting(10_000, ANONYMOUS))
+    await node.calls.target(METHODS[f"Queue.{name}"], valid_request(name), CallContext.for_new_call(10_000, ANONYMOUS))
 
 
 def test_queue_request_validation_tests_cover_every_protobuf_field() -> None:

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from raftmq.core.metadata.feature_gates import CLUSTER_VERSION, DUE_TIMES, supported
+from raftmq.core.metadata.feature_gates import CLUSTER_VERSION, DUE_TIMES, supported_settings
 from raftmq.core.partition import commands
 from raftmq.errors import ClusterTooOld, QueueFull
 from raftmq.node.broker.dispatch.request_validation import milliseconds
@@ -185,5 +185,5 @@ def test_older_cluster_version_caps_priority_at_9_and_counts_a_delayed_messages_
 
 def test_queue_settings_unsupported_by_an_older_cluster_are_omitted() -> None:
     wanted = QueueSettings(late_acks=True, delay_ms=5, dead_letter_on_receive=True)
-    assert supported(wanted, DUE_TIMES) == wanted
-    assert supported(wanted, DUE_TIMES - 1) == QueueSettings(late_acks=True)
+    assert supported_settings(wanted, DUE_TIMES) == wanted
+    assert supported_settings(wanted, DUE_TIMES - 1) == QueueSettings(late_acks=True)

@@ -104,7 +104,7 @@ def test_request_larger_than_the_quota_passes_and_is_charged_afterwards() -> Non
 def test_fetched_bytes_throttle_the_next_fetch() -> None:
     setting = QuotaFixture(ClientQuotaSet("app", fetch_bytes_per_s=3_000))
     setting.quotas.admit("app", FETCH, 10)
-    setting.quotas.answered("app", FETCH, 5_000)
+    setting.quotas.charge_response("app", FETCH, 5_000)
     assert setting.refused("app", FETCH).metadata["quota"] == "fetch_bytes_per_s"
     setting.quotas.admit("app", PRODUCE, 10)
     setting.now += 4.1
@@ -261,7 +261,7 @@ async def test_queue_consumer_stream_is_delayed_while_its_client_is_over_the_req
         yield b"first"
         yield b"second"
 
-    paced = setting.quotas.paced(messages(), "app", WORK)
+    paced = setting.quotas.throttle_stream(messages(), "app", WORK)
     assert await anext(paced) == b"first"
     waiting = asyncio.ensure_future(anext(paced))
     await asyncio.sleep(0)
@@ -275,8 +275,8 @@ async def test_queue_consumer_stream_is_delayed_while_its_client_is_over_the_req
 async def test_fetch_quota_delays_deliveries_but_not_a_workers_acks() -> None:
     """Otherwise the leases of a large response would expire before their acknowledgements are read."""
     setting = QuotaFixture(ClientQuotaSet("app", fetch_bytes_per_s=300, produce_bytes_per_s=300))
-    setting.quotas.answered("app", WORK, 1_000)
-    await setting.quotas.until_admitted("app", WORK, 50)
+    setting.quotas.charge_response("app", WORK, 1_000)
+    await setting.quotas.wait_and_charge("app", WORK, 50)
     waiting = asyncio.create_task(setting.quotas.wait_for_quota("app", WORK))
     await asyncio.sleep(0)
     assert not waiting.done()

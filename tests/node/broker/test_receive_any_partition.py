@@ -12,7 +12,7 @@ from raftmq.common.ids import GroupId, Offset
 from raftmq.core.metadata.queue_groups import QueueGroupSet
 from raftmq.errors import RaftmqError
 from raftmq.node.broker.dispatch.deadlines import LeaderRetry
-from raftmq.node.queues.request_types import Delivery, Received
+from raftmq.node.queues.request_types import Delivery, ReceiveResult
 from raftmq.settings import QueueSettings
 from raftmq.v1 import queue_pb2, types_pb2
 from tests.node.broker.cluster import Node, running
@@ -23,8 +23,8 @@ ANY = queue_pb2.ReceiveRequest(topic="orders", group="workers")
 
 @pytest.fixture(autouse=True)
 def _messages_everywhere(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def receive(*_: Any) -> Received:
-        return Received(bytes(16), 30_000, 0, [Delivery(1, Offset(0), types_pb2.Record(value=b"v"), 1, 0, 5)])
+    async def receive(*_: Any) -> ReceiveResult:
+        return ReceiveResult(bytes(16), 30_000, 0, [Delivery(1, Offset(0), types_pb2.Record(value=b"v"), 1, 0, 5)])
 
     monkeypatch.setattr(FakeQueues, "leaders", lambda *_: SimpleNamespace(receive=receive))
 

@@ -16,7 +16,7 @@ from raftmq.core.metadata.queue_groups import QueueGroupSet
 from raftmq.errors import DeadlineExceeded, InvalidArgument, QueuePaused
 from raftmq.node.broker.queues import worker_stream
 from raftmq.node.broker.security.quotas import Quotas
-from raftmq.node.queues.request_types import Delivery, Received, ReceiveRequest
+from raftmq.node.queues.request_types import Delivery, ReceiveRequest, ReceiveResult
 from raftmq.node.scheduling.memory_budget import MemoryBudget
 from raftmq.settings import QueueSettings
 from raftmq.v1 import broker_pb2, queue_pb2, types_pb2
@@ -39,7 +39,7 @@ class Queue:
     is_called: asyncio.Event = field(default_factory=asyncio.Event)
     is_cancelled: asyncio.Event = field(default_factory=asyncio.Event)
 
-    async def receive(self, request: ReceiveRequest, acks: object = None) -> Received:
+    async def receive(self, request: ReceiveRequest, acks: object = None) -> ReceiveResult:
         self.attempts.append(request.attempt_id)
         self.is_called.set()
         try:
@@ -50,7 +50,7 @@ class Queue:
         if self.error is not None:
             raise self.error
         delivery = Delivery(1, len(self.attempts), types_pb2.Record(), 1, 0, 5)
-        return Received(bytes(16), 1_000, 0, [delivery], self.ready)
+        return ReceiveResult(bytes(16), 1_000, 0, [delivery], self.ready)
 
 
 class Worker:

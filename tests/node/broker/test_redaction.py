@@ -11,7 +11,7 @@ from raftmq.common import grpc_status
 from raftmq.common.auth.acl_rules import NAME_MAX, Resource
 from raftmq.common.auth.permissions import Sees
 from raftmq.errors import QueueFull
-from raftmq.node.broker.security.redaction import redacted, retell_results, retelling
+from raftmq.node.broker.security.redaction import redact_error, redact_results, with_redaction
 from raftmq.node.partition.leader.queue_full import (
     CONSUMER_GROUP,
     QUEUE_GROUP,
@@ -40,8 +40,8 @@ def forward(error: QueueFull) -> QueueFull:
 
 
 def test_queue_full_error_hides_a_queue_group_that_the_caller_may_not_see() -> None:
-    assert redacted(FULL, allow("audit")) is FULL
-    hidden = redacted(FULL, allow("billing"))
+    assert redact_error(FULL, allow("audit")) is FULL
+    hidden = redact_error(FULL, allow("billing"))
     assert "with this batch a group would have 5 records in its backlog" in hidden.message
     assert (hidden.metadata, hidden.retry_after_ms) == (LIMIT, FULL.retry_after_ms)
 
@@ -50,8 +50,8 @@ def test_queue_full_error_hides_a_queue_group_that_the_caller_may_not_see() -> N
 @pytest.mark.parametrize("name", ["merger acme billing", "billing merger", "queue group billing", " billing"])
 def test_whole_name_of_a_group_decides_whether_it_is_hidden(kind: str, name: str) -> None:
     error = forward(blame(name, kind))
-    assert name in redacted(error, allow(name)).message
-    hidden = redacted(error, allow("billing"))
+    assert name in redact_error(error, allow(name)).message
+    hidden = redact_error(error, allow("billing"))
     assert "billing" not in hidden.message
     assert hidden.metadata == LIMIT
 
@@ -59,7 +59,7 @@ def test_whole_name_of_a_group_decides_whether_it_is_hidden(kind: str, name: str
 @pytest.mark.parametrize("letter", ["x", "\N{SNOWMAN}"])
 def test_name_that_was_cut_between_nodes_is_hidden(letter: str) -> None:
     name = letter * NAME_MAX
-    hidden = redacted(forward(blame(name)), lambda _, asked: asked != name)
+    hidden = redact_error(forward(blame(name)), lambda _, asked: asked != name)
     assert letter not in hidden.message
     assert hidden.metadata == LIMIT
 
@@ -68,7 +68,7 @@ def test_group_from_a_node_that_sends_no_kind_is_hidden() -> None:
     error = QueueFull(
         "consumer group acme billing is behind", metadata=LIMIT | {"behind": "consumer group acme billing"}
     )
-    hidden = redacted(error, allow("billing"))
+    hidden = redact_error(error, allow("billing"))
     assert "acme" not in hidden.message
     assert hidden.metadata == LIMIT
 
@@ -79,7 +79,7 @@ def test_name_is_only_under_the_key_that_earlier_releases_remove() -> None:
 
 def test_error_of_a_waiting_producer_keeps_its_message_and_loses_the_group() -> None:
     error = build_queue_full(blame("acme").metadata | {"waiting": "true"})
-    hidden = redacted(error, allow("billing"))
+    hidden = redact_error(error, allow("billing"))
     assert (hidden.message, hidden.metadata) == (error.message, LIMIT | {"waiting": "true"})
 
 
@@ -88,11 +88,11 @@ def test_queue_full_errors_of_streams_and_publishes_hide_groups_the_caller_may_n
         raise FULL
 
     with pytest.raises(QueueFull, check=lambda error: "audit" not in error.message):
-        retelling(lambda made: made(), lambda *_: False)(refuse)
+        with_redaction(lambda made: made(), lambda *_: False)(refuse)
     response = exchanges_pb2.PublishResponse()
     result = response.results.add(topic="orders", error=grpc_status.to_message(FULL))
     result.partitions.add(error=grpc_status.to_message(blame("acme billing")))
-    retell_results(response, allow("billing"))
+    redact_results(response, allow("billing"))
     text = response.SerializeToString()
     assert b"audit" not in text
     assert b"acme" not in text

@@ -13,7 +13,7 @@ from google.protobuf.duration_pb2 import Duration
 from raftmq.common.ids import GroupId, NodeId
 from raftmq.core.metadata.queue_groups import QueueGroupRecord, QueueGroupSet
 from raftmq.errors import NotLeader, RaftmqError, UnknownTopic
-from raftmq.node.queues.request_types import Received, ReceiveRequest
+from raftmq.node.queues.request_types import ReceiveRequest, ReceiveResult
 from raftmq.settings import QueueSettings
 from raftmq.v1 import broker_pb2, queue_pb2
 from tests.node.broker.cluster import SINGLE, Node, rejection
@@ -22,7 +22,7 @@ from tests.node.broker.fakes import FakeQueues, image_of, topic_record
 pytestmark = pytest.mark.extended
 
 LONG = Duration(seconds=50)
-NOTHING = Received(b"", 0, 0, [])
+NOTHING = ReceiveResult(b"", 0, 0, [])
 NEXT = GroupId(9)
 """Replicates a later topic of the same name; there is nothing in it, and nobody waits."""
 
@@ -46,7 +46,7 @@ async def waiting(pair: tuple[Node, Node], monkeypatch: pytest.MonkeyPatch) -> B
     waiting = BlockedRead()
 
     def leader(partition: GroupId, _: QueueGroupRecord) -> object:
-        async def receive(request: ReceiveRequest, acks: object = None) -> Received:
+        async def receive(request: ReceiveRequest, acks: object = None) -> ReceiveResult:
             if partition == NEXT or not request.wait_ms:
                 return NOTHING
             raise await waiting()

@@ -73,7 +73,7 @@ def fetched(monkeypatch: pytest.MonkeyPatch) -> list[int]:
 def asked(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     """The name of a method for each partition whose offsets a poll has asked for, and for each Fetch that has begun."""
     names: list[str] = []
-    bounded = PollMethod._bounded
+    bounded = PollMethod._clamp_positions
     fetch = FetchMethod._fetch
 
     def counted_offsets(self: PollMethod, assigned: Any, *more: Any) -> Any:
@@ -84,7 +84,7 @@ def asked(monkeypatch: pytest.MonkeyPatch) -> list[str]:
         names.append("Fetch")
         return fetch(*arguments)
 
-    monkeypatch.setattr(PollMethod, "_bounded", counted_offsets)
+    monkeypatch.setattr(PollMethod, "_clamp_positions", counted_offsets)
     monkeypatch.setattr(FetchMethod, "_fetch", counted_fetch)
     return names
 
@@ -126,7 +126,7 @@ def test_backlog_is_read_from_the_called_node_without_asking_for_offsets(
 def test_member_that_never_waits_asks_once_about_idle_partitions_of_other_nodes(
     member: Member, asked: list[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(PartitionReader, "follows", lambda *_: False)
+    monkeypatch.setattr(PartitionReader, "is_in_sync_follower", lambda *_: False)
     member.produce(records=RECORDS)
     assert member.poll(2).records
     asked.clear()

@@ -22,7 +22,7 @@ from raftmq.node.broker.dispatch.streaming_rpc import Stream
 from raftmq.node.broker.queues import worker_stream
 from raftmq.node.broker.queues.receive import pack_token
 from raftmq.node.partition.leader.append import Ack
-from raftmq.node.queues.request_types import Delivery, PublishRequest, Received, ReceiveRequest, SettleRequest
+from raftmq.node.queues.request_types import Delivery, PublishRequest, ReceiveRequest, ReceiveResult, SettleRequest
 from raftmq.settings import QueueSettings
 from raftmq.v1 import queue_pb2, types_pb2
 from tests.node.broker.cluster import Node, open_streams, rejection, running
@@ -44,7 +44,7 @@ class Queues:
         self.let_go = asyncio.Event()
         self.gone = asyncio.Event()
 
-    async def receive(self, _: ReceiveRequest, acks: object = None) -> Received:
+    async def receive(self, _: ReceiveRequest, acks: object = None) -> ReceiveResult:
         await asyncio.Event().wait()
         raise AssertionError
 
@@ -229,10 +229,12 @@ async def test_single_active_consumer_leaves_its_queue_when_its_grpc_stream_is_c
 ) -> None:
     left: asyncio.Future[str] = asyncio.get_running_loop().create_future()
 
-    async def receive(request: ReceiveRequest, acks: object = None) -> Received:
+    async def receive(request: ReceiveRequest, acks: object = None) -> ReceiveResult:
         if request.leaves:
             left.set_result(request.worker)
-        return Received(bytes(16), 1_000, 0, [] if request.leaves else [Delivery(1, 7, types_pb2.Record(), 1, 0, 5)])
+        return ReceiveResult(
+            bytes(16), 1_000, 0, [] if request.leaves else [Delivery(1, 7, types_pb2.Record(), 1, 0, 5)]
+        )
 
     monkeypatch.setattr(queues, "receive", receive)
     for node in nodes:
@@ -253,13 +255,13 @@ async def test_single_active_worker_that_got_no_message_leaves_the_group_when_it
     waiting = asyncio.Event()
     left: asyncio.Future[str] = asyncio.get_running_loop().create_future()
 
-    async def receive(request: ReceiveRequest, acks: object = None) -> Received:
+    async def receive(request: ReceiveRequest, acks: object = None) -> ReceiveResult:
         if request.leaves:
             left.set_result(request.worker)
         else:
             waiting.set()
             await asyncio.Event().wait()
-        return Received(bytes(16), 1_000, 0, [])
+        return ReceiveResult(bytes(16), 1_000, 0, [])
 
     monkeypatch.setattr(queues, "receive", receive)
     for node in nodes:
@@ -292,7 +294,7 @@ async def test_grpc_stream_logs_no_asyncio_error_if_a_send_fails_as_the_client_d
             raise aio.InternalError("the client has gone")
 
     stream = Stream(rpc_methods.WORK, None, send, None, NODE)
-    handler = asyncio.create_task(stream.unless_ended(stream.send(queue_pb2.WorkResponse())))
+    handler = asyncio.create_task(stream.await_unless_ended(stream.send(queue_pb2.WorkResponse())))
     await asyncio.wait([handler])
     assert handler.cancelled()
     handler = None

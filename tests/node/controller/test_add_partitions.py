@@ -81,7 +81,7 @@ def produce(cluster: Nodes, message_id: str, *keys: bytes) -> dict[int, tuple[in
     node = cluster.up()[0]
 
     async def call() -> broker_pb2.ProduceResponse:
-        context = CallContext.starting(10_000, NODE)
+        context = CallContext.for_new_call(10_000, NODE)
         response: broker_pb2.ProduceResponse = await cluster.node_core(node).dispatcher.call(
             rpc_methods.PRODUCE, request, context
         )

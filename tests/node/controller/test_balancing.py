@@ -68,7 +68,7 @@ def test_balance_spreads_replicas_and_leaders_evenly_and_is_idempotent(cluster: 
         image = cluster.image(cluster.leader())
         known = [len(in_sync(cluster, group)) for group in image.groups]
         least = min([least, *filter(None, known)])
-        return not image.running()
+        return not image.running_operations()
 
     cluster.pass_time(2)
     planned = ask(cluster, "balance")
@@ -163,22 +163,22 @@ def test_node_drain_dry_run_lists_the_same_replica_moves_as_the_real_drain() -> 
 
 def test_balancer_waits_the_estimated_transfer_time_of_a_replica_move_before_starting_the_next() -> None:
     image = topic(registered("", "", "", ""), "orders", *[(1, 2, 3)] * 4)
-    image = replayed(image, cluster_operations.balance(image, 3, 1))
-    (operation,) = image.running()
+    image = replayed(image, cluster_operations.start_rebalance(image, 3, 1))
+    (operation,) = image.running_operations()
     size = dict.fromkeys(image.groups, 10_000)
     measured = Measurements(size, {}, {})
     now = SimpleNamespace(ms=0)
     clock = SimpleNamespace(tick=lambda: now.ms)
     host = SimpleNamespace(in_sync=lambda group: healthy(image)[group])
     balancing = Balancer(cast(Any, host), cast(Any, None), cast(Any, clock), bytes_per_s=1_000)
-    balancing.follow(operation.id, plan_balance(image, measured, healthy(image)), measured)
+    balancing.set_plan(operation.id, plan_balance(image, measured, healthy(image)), measured)
 
     def begin(image: MetadataImage) -> list[MoveBegun]:
         begun = balancing.next_moves(image, operation)
-        balancing.began(operation, begun)
+        balancing.note_moves_started(operation, begun)
         return [event for event in begun if isinstance(event, MoveBegun)]
 
-    assert balancing.left(image, operation) == 3
+    assert balancing.moves_left(image, operation) == 3
     (first,) = begin(image)
     image = replayed(image, [first])
     now.ms = 9_999

@@ -18,7 +18,7 @@ from raftmq.node.controller.cluster_bootstrap import (
     Formation,
     cluster_id_of,
     decide,
-    empty_answer,
+    empty_identify_response,
     join,
     known_formation,
 )
@@ -40,7 +40,7 @@ def formed(*members: ReplicaId, name: str = NAME) -> Formation:
 
 
 def empty(node: int, store: int | None = None, seed: bytes = SEED) -> peer_pb2.IdentifyResponse:
-    return empty_answer(replica(node, store), seed)
+    return empty_identify_response(replica(node, store), seed)
 
 
 def decided(me: ReplicaId, answers: dict[int, peer_pb2.IdentifyResponse | None]) -> Formation | str:
@@ -77,24 +77,24 @@ def test_bootstrap_waits_for_a_silent_or_misconfigured_voter(
 
 def test_starting_node_joins_an_existing_cluster_that_lists_its_disk_id_even_if_a_voter_is_down() -> None:
     cluster = formed(replica(1), replica(2), replica(3))
-    assert decided(replica(3), {1: None, 2: cluster.answer(replica(2))}) == cluster
+    assert decided(replica(3), {1: None, 2: cluster.identify_response(replica(2))}) == cluster
 
 
 def test_node_with_a_replaced_disk_waits_and_suggests_repair_node() -> None:
     cluster = formed(replica(1), replica(2), replica(3))
-    waits = decided(replica(3, 999), {1: empty(1), 2: cluster.answer(replica(2))})
+    waits = decided(replica(3, 999), {1: empty(1), 2: cluster.identify_response(replica(2))})
     assert re.search(r"which knows node .* with another disk", reason(waits))
     assert "repair-node 3" in reason(waits)
 
 
 def test_node_with_a_replaced_disk_suggests_cluster_recover_only_if_there_is_no_controller() -> None:
     cluster = formed(replica(1), replica(2), replica(3))
-    led = reason(decided(replica(3, 999), {1: cluster.answer(replica(1), has_controller=True)}))
+    led = reason(decided(replica(3, 999), {1: cluster.identify_response(replica(1), has_controller=True)}))
     assert "cluster recover" not in led
-    leaderless = reason(decided(replica(3, 999), {1: cluster.answer(replica(1))}))
+    leaderless = reason(decided(replica(3, 999), {1: cluster.identify_response(replica(1))}))
     assert "It has none now: start the nodes" in leaderless
     assert "'raftmq cluster recover'" in leaderless
-    vacant = reason(decided(replica(3, 999), {1: cluster.answer(replica(1), vacant_nodes=[3])}))
+    vacant = reason(decided(replica(3, 999), {1: cluster.identify_response(replica(1), vacant_nodes=[3])}))
     assert "so this one can replace it. Run 'raftmq cluster repair-node 3'" in vacant
     assert "Restore" not in vacant
 
@@ -102,28 +102,28 @@ def test_node_with_a_replaced_disk_suggests_cluster_recover_only_if_there_is_no_
 def test_wiped_node_suggests_the_add_node_command_if_it_was_removed_and_repair_node_otherwise() -> None:
     cluster = formed(replica(1), replica(2), replica(3))
     left = [peer_pb2.NodeAddress(node=node, peer_host="host", peer_port=9500 + node) for node in (1, 2)]
-    assert "add-node 3" in reason(decided(replica(3, 999), {1: cluster.answer(replica(1), nodes=left)}))
+    assert "add-node 3" in reason(decided(replica(3, 999), {1: cluster.identify_response(replica(1), nodes=left)}))
     known = [*left, peer_pb2.NodeAddress(node=3, peer_host="host", peer_port=9503)]
-    assert "repair-node 3" in reason(decided(replica(3, 999), {1: cluster.answer(replica(1), nodes=known)}))
+    assert "repair-node 3" in reason(decided(replica(3, 999), {1: cluster.identify_response(replica(1), nodes=known)}))
 
 
 def test_bootstrapping_node_offered_two_clusters_joins_the_one_that_lists_its_disk() -> None:
     """Only one of the two can have, or get, a majority: this disk was seen empty when the second was formed."""
     old = formed(replica(1), replica(2), replica(3))
     new = formed(replica(1), replica(2), replica(3, 999))
-    assert decided(replica(3, 999), {1: old.answer(replica(1)), 2: new.answer(replica(2))}) == new
+    assert decided(replica(3, 999), {1: old.identify_response(replica(1)), 2: new.identify_response(replica(2))}) == new
 
 
 def test_non_voter_waits_for_the_voters_to_bootstrap_and_then_joins() -> None:
     cluster = formed(replica(1), replica(2), replica(3))
     assert "is not among the initial voters" in reason(decided(replica(4), {1: empty(1), 2: empty(2), 3: empty(3)}))
-    assert decided(replica(4), {1: cluster.answer(replica(1))}) == cluster
+    assert decided(replica(4), {1: cluster.identify_response(replica(1))}) == cluster
 
 
 def test_new_node_waits_if_its_peers_belong_to_different_clusters() -> None:
     one = formed(replica(1), replica(2), replica(3))
     two = formed(replica(1), replica(2), replica(3, 999))
-    waits = decided(replica(4), {1: one.answer(replica(1)), 2: two.answer(replica(2))})
+    waits = decided(replica(4), {1: one.identify_response(replica(1)), 2: two.identify_response(replica(2))})
     assert "the nodes belong to different clusters" in reason(waits)
 
 
@@ -131,12 +131,16 @@ def test_node_does_not_join_a_cluster_with_another_name() -> None:
     """A wrong address in the configuration file leads to another cluster."""
     foreign = formed(replica(1), replica(2), replica(3), name="numbers")
     for me in (replica(4), replica(3)):
-        assert re.search(r"is not named .*: check the addresses", reason(decided(me, {1: foreign.answer(replica(1))})))
+        assert re.search(
+            r"is not named .*: check the addresses", reason(decided(me, {1: foreign.identify_response(replica(1))}))
+        )
 
 
 def test_bootstrapping_node_waits_if_another_node_answers_at_a_peers_address() -> None:
     cluster = formed(replica(1), replica(2), replica(3))
-    assert "node 2 is listening on the peer address" in reason(decided(replica(3), {1: cluster.answer(replica(2))}))
+    assert "node 2 is listening on the peer address" in reason(
+        decided(replica(3), {1: cluster.identify_response(replica(2))})
+    )
 
 
 def test_cluster_id_depends_on_the_name_the_seed_and_every_voter() -> None:
@@ -220,7 +224,9 @@ class Voters:
         self.questions.remove(question)
         cluster = self.formation(question.asked)
         me = self.me(question.asked)
-        question.answer.set_result(empty_answer(me, self.config.seed_digest) if cluster is None else cluster.answer(me))
+        question.answer.set_result(
+            empty_identify_response(me, self.config.seed_digest) if cluster is None else cluster.identify_response(me)
+        )
 
     def refuse(self, question: PendingIdentify) -> None:
         self.questions.remove(question)
@@ -326,7 +332,7 @@ async def test_cluster_bootstrap_record_survives_a_crash_right_after_the_node_jo
     config = configuration()
     seed = config.seed_digest
     store = MemoryStore(node=NodeId(1), store_id=StoreId(101))
-    answers = {n: empty_answer(replica(n), seed) for n in (2, 3)}
+    answers = {n: empty_identify_response(replica(n), seed) for n in (2, 3)}
     cluster = await join(config.node(1), replica(1), store, answering(answers), fail_on_wait)
     store.crash()
     assert known_formation(store.reopen(), NAME) == cluster
@@ -368,9 +374,9 @@ async def test_bootstrap_reports_each_reason_for_waiting_once(no_pauses: None) -
         nonlocal rounds
         rounds += 1
         if rounds == 8:
-            answers[2] = empty_answer(replica(2), config.seed_digest)
+            answers[2] = empty_identify_response(replica(2), config.seed_digest)
         if rounds == 16:
-            answers[3] = empty_answer(replica(3), config.seed_digest)
+            answers[3] = empty_identify_response(replica(3), config.seed_digest)
         return await inner(host, port, request, timeout_s)
 
     store = MemoryStore(node=NodeId(1), store_id=StoreId(101))

@@ -68,7 +68,7 @@ def test_new_features_are_rejected_until_every_node_is_upgraded(old: set[int]) -
         cluster.pass_time(5)
         assert cluster.image(1).cluster_version == 1
         standing = VersionStatus(1, CLUSTER_VERSION, (NodeId(OLD),), ())
-        assert [cluster.at(number).version_standing() for number in (1, 2, OLD)] == [standing] * 3
+        assert [cluster.at(number).version_status() for number in (1, 2, OLD)] == [standing] * 3
         cluster.stop(OLD)
         cluster.until(lambda: cluster.image(1).nodes[NodeId(OLD)].fenced)
         cluster.pass_time(2)
@@ -96,7 +96,7 @@ def test_new_features_are_rejected_until_every_node_is_upgraded(old: set[int]) -
         cluster.group(OLD).status = ReplicaStatus.HALTED
         cluster.group(OLD).halt_reason = "an event without content"
         assert old_node.state().halted == (("the cluster's metadata", "an event without content"),)
-        reasons = [line for line in old_node.unready() if line.startswith(("cluster", "replicas: halted"))]
+        reasons = [line for line in old_node.unready_reasons() if line.startswith(("cluster", "replicas: halted"))]
         assert "upgrade it" in reasons[0]
         assert "the cluster's metadata" in reasons[1]
         old.clear()
@@ -125,7 +125,7 @@ def test_nodes_can_be_downgraded_until_the_cluster_version_rises(monkeypatch: py
         cluster.until(lambda: cluster.image(number).nodes[NodeId(number)].max_cluster_version == version)
 
     def holds(cluster: Nodes) -> list[Hold | None]:
-        return [cluster.at(number).upgrade.hold() for number in (1, 2, 3)]
+        return [cluster.at(number).upgrade.hold_reason() for number in (1, 2, 3)]
 
     with running() as cluster:
         cluster.until(lambda: cluster.image(1).cluster_version == CLUSTER_VERSION - 1)
@@ -135,7 +135,7 @@ def test_nodes_can_be_downgraded_until_the_cluster_version_rises(monkeypatch: py
         restarted(cluster, 3, CLUSTER_VERSION - 1)
         cluster.pass_time(25)
         assert holds(cluster) == [None] * 3
-        assert cluster.node_core(3).trouble == ""
+        assert cluster.node_core(3).blocking_problem == ""
         assert cluster.image(1).cluster_version == CLUSTER_VERSION - 1
         restarted(cluster, 3, CLUSTER_VERSION)
         cluster.pass_time(10)

@@ -117,7 +117,7 @@ def test_stopping_node_does_not_get_leaderships_back(cluster: Nodes) -> None:
     stopping = cluster.others(cluster.leader())[0]
     node_core = cluster.node_core(stopping)
     assert node_core.replicas.led_groups(), "each node leads one"
-    cluster.do(stopping, node_core.hand_over())
+    cluster.do(stopping, node_core.transfer_leaderships())
     cluster.pass_time(5)
     assert node_core.replicas.led_groups() == []
 
@@ -133,7 +133,7 @@ def test_moving_leaders_off_a_slow_disk_does_not_raise_if_a_leadership_was_just_
     me, other = (cluster.group(number, orders).me for number in (leader, cluster.others(leader)[0]))
     group.node.propose(EntryKind.DATA, None, 1)
     group.node.step(Heartbeat(other, me, Term(group.node.term + 1), LogIndex(0)), Tick(0))
-    assert orders in node_core.replicas.led
+    assert orders in node_core.replicas.led_replicas
     assert not group.is_leader
     node_core._control_loop._leave_bad_disks()
 
@@ -142,10 +142,14 @@ def test_idle_control_loop_scans_no_partitions(cluster: Nodes, monkeypatch: pyte
     cluster.create_topic("orders", partitions=6)
     cluster.pass_time(5)
     looked_at: list[str] = []
-    for owner, name in ((MetadataImage, "partitions"), (MetadataImage, "running"), (ControlLoop, "_lags")):
+    for owner, name in (
+        (MetadataImage, "partitions"),
+        (MetadataImage, "running_operations"),
+        (ControlLoop, "_is_lagging"),
+    ):
         real = getattr(owner, name)
         monkeypatch.setattr(owner, name, lambda *call, name=name, real=real: looked_at.append(name) or real(*call))  # type: ignore[func-returns-value]
-    monkeypatch.setattr(cluster, "turned", lambda *_: None)  # the simulator's own checks do
+    monkeypatch.setattr(cluster, "on_turn", lambda *_: None)  # the simulator's own checks do
     cluster.pass_time(10)
     assert looked_at == []
 

@@ -6,7 +6,7 @@ import pytest
 
 from raftmq.common.ids import BootCount, NodeId, Term
 from raftmq.node.controller import disk_rollback_detection
-from raftmq.node.controller.disk_rollback_detection import Epoch, ShownEpochs, _knows
+from raftmq.node.controller.disk_rollback_detection import Epoch, ShownEpochs, _is_consistent_with
 from raftmq.node.io_interfaces import Frame, LeaderNotice
 from raftmq.testing.sim.world.network import Cut
 from tests.node.controller.nodes import Nodes, running
@@ -74,7 +74,7 @@ def test_two_rolled_back_disks_of_three_require_an_operator_recovery() -> None:
         assert cluster.at(1).controller() is None, "two of three have forgotten something"
 
         made, _ = cluster.do(1, cluster.node_core(1).recovery.plan())
-        cluster.do(1, cluster.node_core(1).recovery.carry_out(made.id))
+        cluster.do(1, cluster.node_core(1).recovery.execute_plan(made.id))
         assert cluster.leader() == 1
         assert "forgotten" in cluster.image(1).topics
 
@@ -97,7 +97,7 @@ def test_cluster_recovery_excludes_two_nodes_whose_disks_were_rolled_back_to_old
 
         made, _ = cluster.do(1, cluster.node_core(1).recovery.plan())
         assert [disk.node for disk in made.given_up] == [2, 3]
-        cluster.do(1, cluster.node_core(1).recovery.carry_out(made.id))
+        cluster.do(1, cluster.node_core(1).recovery.execute_plan(made.id))
         assert cluster.leader() == 1
         cluster.until(lambda: "repair-node 2" in cluster.process(2).waiting_for)
 
@@ -120,7 +120,7 @@ def test_peer_detects_a_disk_restored_from_an_old_copy_by_comparing_its_epoch_wi
     def epoch(number: int) -> Epoch:
         return Epoch(abs(number), number, BOOT)
 
-    assert _knows(epoch(held), None if confirmed is None else epoch(confirmed), epoch(shown)) is is_known
+    assert _is_consistent_with(epoch(held), None if confirmed is None else epoch(confirmed), epoch(shown)) is is_known
 
 
 def test_disk_epoch_for_rollback_detection_advances_on_restart_only_after_a_peer_confirmed_it() -> None:

@@ -18,7 +18,9 @@ pytestmark = pytest.mark.extended
 def test_group_and_transaction_coordinators_do_no_periodic_work_until_their_internal_topic_exists(monkeypatch):
     looks = []
     for kind in (Coordinator, TransactionCoordinator):
-        monkeypatch.setattr(kind, "look", lambda self, look=kind.look: (looks.append(type(self)), look(self)))
+        monkeypatch.setattr(
+            kind, "run_maintenance", lambda self, look=kind.run_maintenance: (looks.append(type(self)), look(self))
+        )
     with running() as cluster:
         cluster.create_topic("orders")
         cluster.pass_time(1)

@@ -57,7 +57,7 @@ def keep(cluster, *numbers):
 
 
 def reason(cluster, operation):
-    return cluster.node_core(cluster.leader()).operations.waits(operation)
+    return cluster.node_core(cluster.leader()).operations.waiting_reason_of(operation)
 
 
 def finish(cluster, operation):
@@ -163,7 +163,7 @@ def test_replica_is_scanned_again_after_a_scan_that_damage_has_cut_short(cluster
     def fail(*_arguments):
         raise StorageError("a bad sector")
 
-    cluster.node_core(kept).replicas.damage.unlocated = lambda *_: None  # as while a damaged file is known
+    cluster.node_core(kept).replicas.damage.note_unlocated_damage = lambda *_: None  # as while a damaged file is known
     cluster.nodes[kept].logs.read_entries = fail
     assert f"reads keep failing on the disk of node {kept}" in expect_wait(cluster, keep(cluster, kept))
 
@@ -216,7 +216,7 @@ def test_rebuilt_replica_is_verified_again(cluster):
     operation = keep(cluster, slow, rebuilt)
     expect_wait(cluster, operation, 1)
     slow_down(cluster, rebuilt, 30)
-    cluster.process(rebuilt).post(replicas.damage_found, replicas.group(GROUP), "unreadable")
+    cluster.process(rebuilt).post(replicas.on_damage_found, replicas.group(GROUP), "unreadable")
     assert f"node {rebuilt} is verifying its replica" in expect_wait(cluster, operation, 20)
     assert cluster.rebuilds() == 1
 

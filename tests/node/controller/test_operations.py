@@ -109,7 +109,7 @@ def test_stalled_replica_move_can_be_cancelled(cluster: Nodes) -> None:
     cluster.pass_time(3)
     leader = cluster.leader()
     operations = cluster.node_core(leader).operations
-    assert re.search(r"is catching up: .* entries behind", operations.waits(operations.get(operation.id)))
+    assert re.search(r"is catching up: .* entries behind", operations.waiting_reason_of(operations.get(operation.id)))
     ask(cluster, "cancel", operation.id)
     over = until_over(cluster, operation)
     assert over.state is OperationState.CANCELLED

@@ -10,7 +10,7 @@ import pytest
 
 from raftmq.common.ids import GroupId, NodeId, PartitionId, ReplicaId, StoreId
 from raftmq.core.metadata.events import PartitionAssigned, TopicCreated
-from raftmq.core.metadata.image import Load
+from raftmq.core.metadata.image import NodeLoad
 from raftmq.errors import PreconditionFailed
 from raftmq.node.controller.partition_admission import LARGE, Capacity
 from raftmq.settings import TopicSettings
@@ -51,7 +51,7 @@ def test_topic_creation_is_rejected_if_it_would_overload_a_busy_node(
 ) -> None:
     made, _ = capacity({2: late_ms})
     decided = [topic(partitions)]
-    before = dict.fromkeys(NODES, Load(present))
+    before = dict.fromkeys(NODES, NodeLoad(present))
     if not is_refused:
         assert made.expect(decided, before) is decided
         return
@@ -68,12 +68,12 @@ async def test_large_topic_creation_waits_for_the_previous_topics_elections() ->
     led: set[int] = set()
     made, changed = capacity({}, led)
     groups = [GroupId(number) for number in range(2 * LARGE)]
-    await within(0, lambda deadline: made.turn(1_000, deadline))
-    made.created(groups)
-    await within(0, lambda deadline: made.turn(LARGE, deadline))  # a small one does not wait
+    await within(0, lambda deadline: made.wait_for_turn(1_000, deadline))
+    made.note_created(groups)
+    await within(0, lambda deadline: made.wait_for_turn(LARGE, deadline))  # a small one does not wait
     with pytest.raises(PreconditionFailed, match=f"leaders of up to {2 * LARGE} partitions"):
-        await within(0, lambda deadline: made.turn(1_000, deadline))
-    waiting = asyncio.ensure_future(within(60, lambda deadline: made.turn(1_000, deadline)))
+        await within(0, lambda deadline: made.wait_for_turn(1_000, deadline))
+    waiting = asyncio.ensure_future(within(60, lambda deadline: made.wait_for_turn(1_000, deadline)))
     await asyncio.sleep(0)
     assert not waiting.done()
     led.update(groups)

@@ -70,8 +70,10 @@ def test_node_reports_unreachable_peers_and_a_remedy_until_there_is_a_leader() -
     with running(nodes=3) as cluster:
         cluster.settle()
         move(cluster, (1, 2, 3), files={1: (1,), 2: (2,), 3: (3,)})
-        cluster.until(lambda: len([number for number in cluster.up() if cluster.node_core(number).missing]) == 3)
-        missing = cluster.node_core(1).missing
+        cluster.until(
+            lambda: len([number for number in cluster.up() if cluster.node_core(number).no_controller_reason]) == 3
+        )
+        missing = cluster.node_core(1).no_controller_reason
         assert missing.startswith(f"node 2 does not answer at 127.0.0.1:{PEER_PORT + 2}; node 3 does not")
         assert missing.endswith(REMEDY)
         assert "peer_overrides" in missing
@@ -79,7 +81,7 @@ def test_node_reports_unreachable_peers_and_a_remedy_until_there_is_a_leader() -
         cluster.nodes[1].config = moved(cluster.nodes[1].config.cluster, (1, 2, 3)).node(1)
         cluster.nodes[1].boot()
         cluster.until(lambda: all_know_new_addresses(cluster, (1, 2, 3)))
-        cluster.until(lambda: not any(cluster.node_core(number).missing for number in cluster.up()))
+        cluster.until(lambda: not any(cluster.node_core(number).no_controller_reason for number in cluster.up()))
 
 
 # -- where to dial ---------------------------------------------------------------------------------------------------
@@ -105,47 +107,47 @@ def registered(host: str, store: int = 7) -> MetadataImage:
 
 def test_peer_is_dialled_at_its_registered_address_with_others_as_fallbacks() -> None:
     peers = PeerAddresses(config())
-    peers.follow(MetadataImage(), {TWO})
+    peers.on_metadata_changed(MetadataImage(), {TWO})
     assert peers.dialled == {TWO: ("b", 2)}
-    peers.follow(registered("old"), {TWO})
+    peers.on_metadata_changed(registered("old"), {TWO})
     assert peers.dialled == {TWO: ("old", 2)}
     for node, host, port in [(TWO, "new", 5), (TWO, "a b", 5), (TWO, "new", 0), (NodeId(9), "new", 5)]:
         peers.report(node, host, port, {TWO, NodeId(9)})
-    assert peers.places(TWO) == (("old", 2), ("b", 2), ("new", 5))
-    assert peers.dialled == peers.known() == {TWO: ("old", 2)}
+    assert peers.addresses_of(TWO) == (("old", 2), ("b", 2), ("new", 5))
+    assert peers.dialled == peers.shared_addresses() == {TWO: ("old", 2)}
 
 
 def test_connected_peer_keeps_its_address_despite_stale_metadata() -> None:
     peers = PeerAddresses(config())
-    peers.follow(MetadataImage(), {TWO})
-    peers.follow(registered("old"), ())
+    peers.on_metadata_changed(MetadataImage(), {TWO})
+    peers.on_metadata_changed(registered("old"), ())
     assert peers.dialled == {TWO: ("b", 2)}
-    peers.follow(registered("newer"), {TWO})
+    peers.on_metadata_changed(registered("newer"), {TWO})
     assert peers.dialled == {TWO: ("newer", 2)}
 
 
 def test_newly_reported_peer_address_is_dialled_only_while_that_peer_is_disconnected() -> None:
     peers = PeerAddresses(config())
-    peers.follow(registered("b"), {TWO})
+    peers.on_metadata_changed(registered("b"), {TWO})
     peers.report(TWO, "copy", 5, ())
-    assert peers.places(TWO) == (("b", 2),)
+    assert peers.addresses_of(TWO) == (("b", 2),)
     peers.report(TWO, "copy", 5, {TWO})
-    assert peers.places(TWO) == (("b", 2), ("copy", 5))
-    peers.follow(registered("b"), ())
-    assert peers.places(TWO) == (("b", 2),)
+    assert peers.addresses_of(TWO) == (("b", 2), ("copy", 5))
+    peers.on_metadata_changed(registered("b"), ())
+    assert peers.addresses_of(TWO) == (("b", 2),)
 
 
 def test_peer_that_registers_a_new_disk_is_dialled_at_its_new_address_despite_an_open_connection() -> None:
     peers = PeerAddresses(config())
-    peers.follow(registered("old"), {TWO})
-    peers.follow(registered("new", store=8), ())
+    peers.on_metadata_changed(registered("old"), {TWO})
+    peers.on_metadata_changed(registered("new", store=8), ())
     assert peers.dialled == {TWO: ("new", 2)}
 
 
 def test_configured_peer_address_override_is_the_only_one_dialled_and_is_not_advertised() -> None:
     peers = PeerAddresses(config(', peer_overrides: {2: "proxy:9"}'))
-    peers.follow(registered("old"), {TWO})
+    peers.on_metadata_changed(registered("old"), {TWO})
     peers.report(TWO, "new", 5, {TWO})
-    assert peers.places(TWO) == (("proxy", 9),)
+    assert peers.addresses_of(TWO) == (("proxy", 9),)
     assert peers.dialled == {TWO: ("proxy", 9)}
-    assert peers.known() == {TWO: ("old", 2)}
+    assert peers.shared_addresses() == {TWO: ("old", 2)}

@@ -32,8 +32,8 @@ def test_node_not_yet_added_to_the_cluster_suggests_the_add_node_command() -> No
     with running() as cluster:
         cluster.add().boot()
         cluster.run(5 * SECOND)
-        assert "raftmq cluster add-node 4 --peer" in cluster.node_core(4).missing
-        assert cluster.node_core(cluster.leader()).missing == ""
+        assert "raftmq cluster add-node 4 --peer" in cluster.node_core(4).no_controller_reason
+        assert cluster.node_core(cluster.leader()).no_controller_reason == ""
 
 
 def join(cluster: Nodes) -> int:

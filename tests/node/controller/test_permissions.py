@@ -65,7 +65,7 @@ def test_forwarded_acl_change_is_audited_on_the_controller_with_its_caller(
     cluster: AuthorizingCluster, caller: Caller, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     lines: list[tuple[AuditEvent, str]] = []
-    log = SimpleNamespace(changed=lambda event: lines.append((event, client_address.get())))
+    log = SimpleNamespace(log_change=lambda event: lines.append((event, client_address.get())))
     monkeypatch.setattr(Authorizer, "audit", property(lambda _: log, lambda _, value: None), raising=False)
     cluster.add_rule_through_another(caller)
     other = cluster.leader() % 3 + 1

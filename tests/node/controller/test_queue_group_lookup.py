@@ -27,8 +27,13 @@ def test_queue_group_lookup_by_topic_does_not_scan_all_groups() -> None:
     assert sorted(image.queue_groups) == [1, 4, 5]
     controller: Any = SimpleNamespace(image=replace(image, queue_groups={}))
     known = QueueGroups(controller)
-    assert [[(group.id, group.version) for group in known.of(at)] for at in (1, 2, 3)] == [
+    assert [[(group.id, group.version) for group in known.for_topic(at)] for at in (1, 2, 3)] == [
         [(1, 2), (4, 1)], [(5, 1)], [],
     ]  # fmt: skip
-    assert known.known("t2", "texts") is image.queue_groups[5]
-    assert known.known("t2", "mails") is known.known("t3", "mails") is known.known("nowhere", "mails") is None
+    assert known.find_group("t2", "texts") is image.queue_groups[5]
+    assert (
+        known.find_group("t2", "mails")
+        is known.find_group("t3", "mails")
+        is known.find_group("nowhere", "mails")
+        is None
+    )

@@ -18,7 +18,7 @@ def leaderless_watch(silent: set[int]) -> QuorumWatch:
     group = SimpleNamespace(status=ReplicaStatus.RUNNING, node=SimpleNamespace(leader=None), voters=lambda: voters)
     replicas: Any = SimpleNamespace(
         heartbeats=SimpleNamespace(nodes=(2, 3)),
-        silence=lambda node: SILENT_AFTER_MS if node in silent else 0,
+        silence_ms=lambda node: SILENT_AFTER_MS if node in silent else 0,
         groups={CONTROLLER_GROUP: group},
     )
     return QuorumWatch(replicas, lambda _: None)
@@ -27,7 +27,7 @@ def leaderless_watch(silent: set[int]) -> QuorumWatch:
 def events(watch: QuorumWatch, checks: int) -> list[str]:
     with capture_logs() as lines:
         for _ in range(checks):
-            watch.look()
+            watch.check_quorums()
     return [line["event"] for line in lines]
 
 

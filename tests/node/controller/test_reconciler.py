@@ -98,14 +98,14 @@ def test_replicas_of_a_large_topic_are_created_a_few_at_a_time(
     """Creating thousands at once would block every node for so long that leaders step down."""
     monkeypatch.setattr(reconciler, "CREATED_AT_ONCE", 2)
     made: list[int] = []
-    follow = Reconciler.follow
+    follow = Reconciler.reconcile
 
     def counting(self: Reconciler, image: MetadataImage) -> None:
         before = len(log)
         follow(self, image)
         made.append(len(log) - before)
 
-    monkeypatch.setattr(Reconciler, "follow", counting)
+    monkeypatch.setattr(Reconciler, "reconcile", counting)
     cluster.create_topic("orders", partitions=5)
     cluster.until(lambda: all(running_groups(cluster, number) == [1, 2, 3, 4, 5] for number in (1, 2, 3)))
     assert sorted(count for count in made if count) == [1, 1, 1, 2, 2, 2, 2, 2, 2]
@@ -123,13 +123,13 @@ def test_metadata_replay_after_a_restart_creates_and_removes_no_replica(
     cluster.pass_time(2)
     log.clear()
     seen: set[int] = set()
-    follow = Reconciler.follow
+    follow = Reconciler.reconcile
 
     def watching(self: Reconciler, image: MetadataImage) -> None:
         seen.add(image.version)
         follow(self, image)
 
-    monkeypatch.setattr(Reconciler, "follow", watching)
+    monkeypatch.setattr(Reconciler, "reconcile", watching)
     for number in (1, 2, 3):
         cluster.restart(number)
     cluster.settle()
@@ -220,7 +220,7 @@ def test_replica_lost_because_the_disk_dropped_fsynced_writes_is_recreated_and_c
     node = cluster.nodes[3]
     log.clear()
     # Everything that was synced since the topic was created is gone, and the row of its replica with it.
-    assert node.lose_tail(node.store.losable)
+    assert node.lose_tail(node.store.max_losable_batches)
     node.boot()
     cluster.settle()
     cluster.until(lambda: running_groups(cluster, 3) == [1])

@@ -8,7 +8,7 @@ import pytest
 
 from raftmq.common.ids import CONTROLLER_GROUP, NodeId, StoreId
 from raftmq.core.metadata.image import is_vacant
-from raftmq.core.raft.forced_reconfiguration import era
+from raftmq.core.raft.forced_reconfiguration import recovery_era
 from raftmq.errors import NotReady, PreconditionFailed
 from raftmq.testing.sim.world.memory_store import MemoryStore
 from raftmq.testing.sim.world.network import Cut
@@ -58,7 +58,7 @@ def grown() -> Iterator[Nodes]:
             nodes.pass_time(1)
             entry, operations = node.config.entry, nodes.node_core(1).operations
             nodes.do(1, operations.add_node(NodeId(node.number), entry.host, entry.peer_port, TIMEOUT_MS))
-            nodes.until(lambda: not nodes.image(1).running())
+            nodes.until(lambda: not nodes.image(1).running_operations())
         nodes.until(lambda: len(nodes.group(1).node.membership.voters) == 3)
         nodes.create_topic("single", partitions=6, replicas=1)
         nodes.create_topic("orders")
@@ -118,7 +118,7 @@ def test_node_that_returns_with_its_old_disk_after_a_forced_quorum_recovery_halt
     for number, store in disks.items():
         put_disk(cluster, number, store)
     cluster.until(lambda: all(cluster.process(number).node_core is not None for number in disks))
-    cluster.until(lambda: all(cluster.node_core(number).trouble for number in disks))
+    cluster.until(lambda: all(cluster.node_core(number).blocking_problem for number in disks))
     cluster.pass_time(10)
     for group in (CONTROLLER_GROUP, topic.partitions[0].group):
         assert cluster.leader(group) == 1
@@ -153,7 +153,7 @@ def test_recovery_from_two_of_five_nodes_elects_the_more_complete_log(five: Node
     five.pass_time(3)
     made = plan(five, 1)
     assert {lost.group: lost.best.replica.node for lost in made.groups} == {CONTROLLER_GROUP: 2, group: 2}
-    five.do(1, five.node_core(1).recovery.carry_out(made.id))
+    five.do(1, five.node_core(1).recovery.execute_plan(made.id))
     assert (five.leader(), five.leader(group)) == (2, 2)
     assert values(five) == [0, 0, 1, 1, 2, 2, 3]
     # The other one has a vote again, as soon as it has all of it.
@@ -197,9 +197,9 @@ def test_recovery_repairs_only_the_partitions_that_lost_their_quorum(five: Nodes
     assert {disk.node for disk in made.given_up} == lost
     for group in terms:
         leader = five.leader(group)
-        assert (era(five.group(leader, group).node.term) == 1) == (group in short)
+        assert (recovery_era(five.group(leader, group).node.term) == 1) == (group in short)
     with pytest.raises(PreconditionFailed, check=field("plan_id")):
-        five.do(asked, five.node_core(asked).recovery.carry_out(made.id))
+        five.do(asked, five.node_core(asked).recovery.execute_plan(made.id))
 
 
 def test_recovery_recreates_a_completely_lost_partition_empty(five: Nodes) -> None:

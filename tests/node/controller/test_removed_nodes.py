@@ -18,7 +18,7 @@ def operate(cluster: Nodes, method: str, node: int) -> None:
     leader = next(number for number in cluster.up() if number != node and cluster.group(number).can_serve())
     operations = cluster.node_core(leader).operations
     cluster.do(leader, getattr(operations, method)(NodeId(node), TIMEOUT_MS))
-    cluster.until(lambda: not cluster.image(cluster.leader()).running(), seconds=120)
+    cluster.until(lambda: not cluster.image(cluster.leader()).running_operations(), seconds=120)
 
 
 def remove(cluster: Nodes, node: int) -> None:
@@ -34,7 +34,7 @@ def add_again(cluster: Nodes, node: int, store: int) -> None:
     cluster.do(
         leader, cluster.node_core(leader).operations.add_node(NodeId(node), entry.host, entry.peer_port, TIMEOUT_MS)
     )
-    cluster.until(lambda: not cluster.image(cluster.leader()).running(), seconds=120)
+    cluster.until(lambda: not cluster.image(cluster.leader()).running_operations(), seconds=120)
 
 
 def test_removed_nodes_peer_requests_are_rejected() -> None:
@@ -44,7 +44,7 @@ def test_removed_nodes_peer_requests_are_rejected() -> None:
         core = cluster.node_core(gone)
         other = NodeId(cluster.leader())
         with pytest.raises(PreconditionFailed, match=f"node {gone} was removed from the cluster: stop it"):
-            cluster.do(gone, core.dispatcher._forwarder.own(other, SURVEY.name, b"", 1_000))
+            cluster.do(gone, core.dispatcher._forwarder.forward_own_call(other, SURVEY.name, b"", 1_000))
         with pytest.raises(NotReady, match="cannot forward calls to other nodes"):  # its clients fail over
             cluster.do(gone, core.dispatcher._forwarder(other, "/raftmq.v1.Admin/ListTopics", b"", 1_000, NODE))
         cluster.restart(gone)

@@ -45,7 +45,7 @@ def grow_to_three(cluster: Nodes) -> None:
         node.boot()
         cluster.pass_time(1)
         until_over(cluster, ask(cluster, "add_node", NodeId(node.number), "127.0.0.1", PEER_PORT + node.number))
-    cluster.until(lambda: not cluster.image(1).running())
+    cluster.until(lambda: not cluster.image(1).running_operations())
 
 
 def check_groups(cluster: Nodes, topic: TopicRecord, factor: int) -> None:
@@ -177,7 +177,7 @@ def test_replication_factor_change_is_gated_by_the_cluster_version(cluster: Node
     operation = ask(cluster, "change_replication_factor", "orders", 3)
     cluster.until(lambda: topic_of(cluster).partitions[0].move is not None)
     events = (operation, topic_of(cluster).partitions[0].move)
-    assert set(map(feature_gates.needed_for, events)) == {REPLICATION_FACTORS}
+    assert set(map(feature_gates.required_version, events)) == {REPLICATION_FACTORS}
 
 
 def test_deleting_a_topic_cancels_its_replication_factor_change(cluster: Nodes) -> None:
@@ -245,4 +245,4 @@ def test_higher_factor_names_the_node_that_it_lacks() -> None:
         cluster.until(lambda: cluster.image(cluster.others(spare)[0]).nodes[spare].fenced)
         cluster.pass_time(5)
         operations = cluster.node_core(cluster.leader()).operations
-        assert f": waiting for node {spare}" in operations.waits(operations.get(operation.id))
+        assert f": waiting for node {spare}" in operations.waiting_reason_of(operations.get(operation.id))

@@ -69,13 +69,13 @@ def test_newly_registered_node_gets_one_session_timeout_before_fencing() -> None
 def test_controller_resets_a_nodes_time_online_to_zero_when_its_heartbeats_stop() -> None:
     world = World()
     world.observe(0)
-    assert world.sessions.age(NodeId(2), Tick(500)) == 500
+    assert world.sessions.age_ms(NodeId(2), Tick(500)) == 500
     world.silent = {2}
     world.observe(600)
-    assert world.sessions.age(NodeId(2), Tick(700)) == 0
+    assert world.sessions.age_ms(NodeId(2), Tick(700)) == 0
     world.silent = set()
     world.observe(800)
-    assert world.sessions.age(NodeId(2), Tick(900)) == 100
+    assert world.sessions.age_ms(NodeId(2), Tick(900)) == 100
 
 
 def test_controller_resets_a_nodes_time_online_to_zero_when_the_node_restarts() -> None:
@@ -83,9 +83,9 @@ def test_controller_resets_a_nodes_time_online_to_zero_when_the_node_restarts() 
     world.observe(0)
     world.image = world.image.replay(replace(registered(2), boot_count=BootCount(2)))
     world.observe(1_000)
-    assert world.sessions.age(NodeId(2), Tick(1_000)) == 0
-    assert world.sessions.age(NodeId(1), Tick(1_000)) == 1_000
+    assert world.sessions.age_ms(NodeId(2), Tick(1_000)) == 0
+    assert world.sessions.age_ms(NodeId(1), Tick(1_000)) == 1_000
 
 
 def test_controller_reports_zero_time_online_for_an_unregistered_node() -> None:
-    assert World().sessions.age(NodeId(7), Tick(0)) == 0
+    assert World().sessions.age_ms(NodeId(7), Tick(0)) == 0

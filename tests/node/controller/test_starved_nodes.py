@@ -61,7 +61,7 @@ def cluster(monkeypatch: pytest.MonkeyPatch) -> Iterator[Nodes]:
 
 
 def led_by(cluster: Nodes, number: int) -> int:
-    led = cluster.node_core(number).replicas.led.values()
+    led = cluster.node_core(number).replicas.led_replicas.values()
     return sum(replica.can_serve() for replica in led if replica.id)
 
 

@@ -139,7 +139,7 @@ def test_topics_without_an_unused_timeout_are_not_checked_for_expiry(
     create(cluster, 0)
     cluster.pass_time(1)
     looks: list[UnusedTopics] = []
-    monkeypatch.setattr(UnusedTopics, "_due", lambda self: looks.append(self) or [])  # type: ignore[func-returns-value]
+    monkeypatch.setattr(UnusedTopics, "_expiry_times", lambda self: looks.append(self) or [])  # type: ignore[func-returns-value]
     cluster.create_topic("other")
     cluster.pass_time(5)
     assert looks == []

@@ -85,7 +85,7 @@ class GroupsHost:
         self._leads = leads
 
     @property
-    def coordinated(self) -> Mapping[GroupId, Replica]:
+    def led_internal_groups(self) -> Mapping[GroupId, Replica]:
         return cast("Mapping[GroupId, Replica]", self.held)
 
     def group(self, group_id: GroupId) -> Replica | None:

@@ -83,7 +83,7 @@ async def test_group_coordinator_scans_the_assignment_at_most_once_for_all_membe
         await setting.beat(AT, name)
     group = setting.coordinator.group(AT, "g")
     group.target = counted = ScanCountingDict(group.target)
-    group.confirm("a", group.epoch, group.revoking("a"))
+    group.confirm("a", group.epoch, group.partitions_to_revoke("a"))
     for name in "abcdef":
         await setting.beat(AT, name, group.epoch, wait_ms=0)
     assert counted.looks <= 1

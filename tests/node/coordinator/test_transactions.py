@@ -235,11 +235,11 @@ def test_leadership_transfer_cancels_a_pending_request_to_add_the_partition_to_a
     group = cluster.image(cluster.leader()).topics["orders"].partitions[0].group
     lead = cluster.leader(group)
     local_partitions = cluster.node_core(lead).local_partitions
-    with local_partitions.enlisting(group, transaction.producer_id) as enlistment:  # type: ignore[arg-type]
+    with local_partitions.track_enlistment(group, transaction.producer_id) as enlistment:  # type: ignore[arg-type]
         cluster.node_core(lead).replicas.transfer(group, None)
         cluster.pass_time(SETTLES_S)
         assert enlistment.is_void
-    with pytest.raises(NotLeader), local_partitions.enlisting(group, transaction.producer_id):  # type: ignore[arg-type]
+    with pytest.raises(NotLeader), local_partitions.track_enlistment(group, transaction.producer_id):  # type: ignore[arg-type]
         pass
 
 
@@ -393,7 +393,7 @@ def test_transaction_marker_for_a_partition_unknown_to_the_coordinator_is_sent_o
     added = TopicPartition(cluster.image(node).topics["orders"].topic_id, 2)
 
     async def tell_and_add() -> None:
-        telling = cluster.node_core(node)._ends.tell(End(ProducerId(7), 0, False, 1), Term(1), [added], [])
+        telling = cluster.node_core(node)._ends.send_markers(End(ProducerId(7), 0, False, 1), Term(1), [added], [])
         await asyncio.gather(telling, cluster.at(node).alter_topic(AlterTopic("orders", partitions=3), 20_000))
 
     cluster.do(node, tell_and_add())

@@ -43,7 +43,7 @@ def test_alerts_are_sorted_by_severity() -> None:
     ]
     transactions = [TransactionListing(id="hangs", open_for=2 * LONG), TransactionListing(id="works", open_for=SHORT)]
     found = alerts.worst_first([
-        *alerts.of_groups(groups), *alerts.of_queues(queues), *alerts.of_transactions(transactions),
+        *alerts.consumer_group_alerts(groups), *alerts.queue_alerts(queues), *alerts.transaction_alerts(transactions),
         *alerts.of_nodes(snapshot(2)),
     ])  # fmt: skip
     assert [(one.title, one.WhichOneof("subject"), wire.Remedy.Name(one.remedy)[7:]) for one in found] == [
@@ -86,14 +86,14 @@ def test_under_replicated_alert_counts_partitions_across_all_nodes() -> None:
 
 def test_alert_for_an_abandoned_consumer_group_gives_its_time_lag_but_not_how_long_it_has_fired() -> None:
     group = wire.GroupActivity(group="new", lag=3, lag_time=LONG, progress=wire.GROUP_PROGRESS_ABANDONED)
-    (found,) = alerts.of_groups([group])
+    (found,) = alerts.consumer_group_alerts([group])
     assert (found.HasField("lasting"), "the oldest is 40 min old" in found.detail) == (False, True)
 
 
 def test_dead_letter_target_without_consumers_raises_a_no_consumer_alert() -> None:
     queue = wire.QueueActivity(declared_name="jobs", ready=3, state=wire.QUEUE_STATE_NO_CONSUMER)
     queue.dead_letter_sources.add(declared_name="jobs.retry")
-    (found,) = alerts.of_queues([queue])
+    (found,) = alerts.queue_alerts([queue])
     assert found.title == "Queue jobs has no active consumers"
     assert (
         found.detail
@@ -123,16 +123,16 @@ def test_queue_monitoring_counts_the_dead_letters_of_the_last_ten_minutes() -> N
     trends = QueueTrends()
     now = QueueSample(parked=7)
     trends.add({KEY: replace(now, parked=3, recent=[1])})
-    assert trends.parked_lately(KEY, now) == 5, "one was parked just before this node led"
+    assert trends.recently_parked(KEY, now) == 5, "one was parked just before this node led"
     for _ in range(1, SAMPLES):
         trends.add({KEY: now})
-    assert trends.parked_lately(KEY, now) == 4
+    assert trends.recently_parked(KEY, now) == 4
     trends.add({KEY: now})
-    assert trends.parked_lately(KEY, now) == 0
+    assert trends.recently_parked(KEY, now) == 0
 
 
 def test_dead_letters_on_their_way_to_another_queue_raise_no_alert() -> None:
-    assert not list(alerts.of_queues([wire.QueueActivity(parked=2, parked_lately=2, forwarding=2)]))
+    assert not list(alerts.queue_alerts([wire.QueueActivity(parked=2, parked_lately=2, forwarding=2)]))
 
 
 @pytest.mark.parametrize(

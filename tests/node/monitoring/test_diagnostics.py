@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from raftmq.common.auth.permissions import everything
+from raftmq.common.auth.permissions import allow_everything
 from raftmq.health.assessment import Level, Snapshot
 from raftmq.health.types import (
     NodeLink,
@@ -15,7 +15,7 @@ from raftmq.health.types import (
     TopicDescription,
 )
 from raftmq.node.monitoring import diagnostics
-from raftmq.node.monitoring.diagnostics import Explanation, duration
+from raftmq.node.monitoring.diagnostics import Explanation, format_duration
 from raftmq.node.monitoring.group_diagnostics import explain_group, explain_queue
 from raftmq.v1 import groups_pb2, monitoring_pb2, queue_pb2
 from tests.support.monitoring.explaining import PARTITION, TOPIC, snapshot
@@ -51,7 +51,7 @@ def test_explain_partition_gives_the_health_level_the_cause_and_a_suggested_comm
     seen: Snapshot, level: Level, cause: str, command: str
 ) -> None:
     topic = seen.cluster.topics[0]
-    found = diagnostics.explain_partition(seen, topic, topic.partitions[0], everything)
+    found = diagnostics.explain_partition(seen, topic, topic.partitions[0], allow_everything)
     assert (found.level, cause in found.cause, command in commands(found)) == (level, True, True), found
 
 
@@ -100,7 +100,7 @@ def test_running_nodes_that_do_not_respond_are_not_called_down_and_no_recovery_i
     seen = snapshot(2, 3, topic=LOST, heard=sign_of_life == "is heard")
     survey = replace(seen.survey, hanging=frozenset({2, 3} if sign_of_life == "accepts connections" else ()))
     seen = replace(seen, survey=survey, cluster=replace(seen.cluster, controller=None))
-    partition = diagnostics.explain_partition(seen, LOST, LOST.partitions[0], everything)
+    partition = diagnostics.explain_partition(seen, LOST, LOST.partitions[0], allow_everything)
     assert "network" in partition.steps[0][0]
     for found in (partition, diagnostics.explain_cluster(seen), diagnostics.explain_node(seen, 2)):
         assert "down" not in repr(found)
@@ -111,7 +111,7 @@ def test_running_nodes_that_do_not_respond_are_not_called_down_and_no_recovery_i
 def test_missing_leader_is_blamed_on_a_broken_link_unless_a_relay_bypasses_it(is_relayed: bool) -> None:
     seen = snapshot_with_node_view(links=(NodeLink(1, is_relayed, heard=True, relays=(3,) if is_relayed else ()),))
     seen = replace(seen, cluster=replace(seen.cluster, controller=None))
-    partition = diagnostics.explain_partition(seen, LOST, LOST.partitions[0], everything)
+    partition = diagnostics.explain_partition(seen, LOST, LOST.partitions[0], allow_everything)
     for found in (partition, diagnostics.explain_cluster(seen)):
         assert ("election" if is_relayed else "links") in found.cause
     assert ("relayed by node 3" in diagnostics.explain_node(seen, 2).cause) == is_relayed
@@ -252,7 +252,7 @@ def test_explain_queue_points_to_the_consumer_of_a_long_held_message() -> None:
 
 
 def test_durations_are_formatted_in_readable_units() -> None:
-    assert [duration(ms) for ms in (900, 119_000, 120_000, 7_200_000, 200_000_000)] == [
+    assert [format_duration(ms) for ms in (900, 119_000, 120_000, 7_200_000, 200_000_000)] == [
         "0 s",
         "119 s",
         "2 min",

@@ -10,12 +10,12 @@ from raftmq.common.rpc import AnyMethod
 from raftmq.errors import NoLeader, PermissionDenied, RaftmqError
 from raftmq.health.assessment import Level
 from raftmq.node.broker.dispatch.deadlines import CallContext
-from raftmq.node.monitoring.hanging_transactions import HangingTransaction, Position, find_holding
+from raftmq.node.monitoring.hanging_transactions import BlockedPosition, HangingTransaction, find_holding
 from raftmq.v1 import broker_pb2, transactions_pb2
 
 OPEN = transactions_pb2.TRANSACTION_STATE_OPEN
 COMMITTING = transactions_pb2.TRANSACTION_STATE_COMMITTING
-HERE = Position("orders", 2, 40)
+HERE = BlockedPosition("orders", 2, 40)
 
 
 class Nodes:
@@ -59,8 +59,8 @@ def listing(state: Any, open_s: int = 0) -> transactions_pb2.TransactionListing:
     return found
 
 
-async def find(nodes: Nodes, *positions: Position) -> HangingTransaction | None:
-    return await find_holding(nodes, cast(CallContext, None), positions or [Position("orders", 1, 0), HERE])
+async def find(nodes: Nodes, *positions: BlockedPosition) -> HangingTransaction | None:
+    return await find_holding(nodes, cast(CallContext, None), positions or [BlockedPosition("orders", 1, 0), HERE])
 
 
 async def test_blocked_consumer_diagnosis_names_the_open_transaction() -> None:
@@ -87,8 +87,8 @@ async def test_short_or_ending_transaction_is_not_reported_as_hanging(nodes: Nod
 
 
 async def test_lag_diagnosis_does_not_blame_an_open_transaction_that_the_consumer_has_not_reached() -> None:
-    assert await find(Nodes(listing(OPEN, open_s=50)), Position("orders", 2, 39)) is None
-    assert await find(Nodes(listing(OPEN, open_s=50)), Position("orders", 2)) is not None
+    assert await find(Nodes(listing(OPEN, open_s=50)), BlockedPosition("orders", 2, 39)) is None
+    assert await find(Nodes(listing(OPEN, open_s=50)), BlockedPosition("orders", 2)) is not None
 
 
 async def test_diagnosis_of_an_orphaned_transaction_suggests_the_kafka_transactions_abort_command() -> None:

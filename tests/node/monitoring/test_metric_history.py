@@ -10,7 +10,7 @@ from typing import Any
 
 from raftmq.common.histogram import Histogram
 from raftmq.core.metadata.image import MetadataImage
-from raftmq.node.monitoring.metric_history import INTERVAL_MS, SAMPLES, History, join
+from raftmq.node.monitoring.metric_history import INTERVAL_MS, SAMPLES, MetricHistory, join
 from raftmq.node.monitoring.rate_sampler import Activity, Usage, quantile
 from raftmq.v1 import monitoring_pb2
 
@@ -21,8 +21,8 @@ def values(history: monitoring_pb2.History, name: str) -> list[float | None]:
     return [None if math.isnan(value) else value for value in found]
 
 
-def history_of(*samples: tuple[int, float]) -> History:
-    history = History()
+def history_of(*samples: tuple[int, float]) -> MetricHistory:
+    history = MetricHistory()
     for interval, value in samples:
         history.add(interval * INTERVAL_MS + 5, {"records_in": value, "lag_ms": value})
     return history
@@ -73,7 +73,7 @@ def test_histogram_quantile_covers_only_values_added_since_the_previous_sample()
 async def test_first_cpu_usage_sample_excludes_the_cpu_time_spent_on_startup() -> None:
     ticks = chain((0, 0), repeat(10_000))
     cpu_s = iter((40.0, 41.0))
-    node: Any = SimpleNamespace(image=MetadataImage(), led={})
+    node: Any = SimpleNamespace(image=MetadataImage(), led_replicas={})
     clock: Any = SimpleNamespace(tick=lambda: next(ticks), wall_ms=lambda: 0)
     activity = Activity(node, node, node, node, clock, measure=lambda: Usage(next(cpu_s)))
     sampling = asyncio.create_task(activity.run())

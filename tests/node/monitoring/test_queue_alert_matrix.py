@@ -254,7 +254,9 @@ def observed():
     with front_end_cluster(
         nodes=1, plan=Plan(0, 1, 1, heartbeat_ms=1_000, election_ms=10_000, front_ends=True)
     ) as cluster:
-        cluster.sim.checker.turned = lambda *_: None  # Checking the replicas of so many queues would dominate the cost.
+        cluster.sim.checker.on_turn = lambda *_: (
+            None
+        )  # Checking the replicas of so many queues would dominate the cost.
         node = cluster.sim.nodes[1]
         core = node.node_core
 
@@ -269,7 +271,7 @@ def observed():
             return {topic: state for topic, state in states.items() if state not in ("HEALTHY", "PAUSED")}
 
         async def on_node(method, request):
-            return await core.dispatcher.call(method, request, CallContext.starting(10_000, NODE))
+            return await core.dispatcher.call(method, request, CallContext.for_new_call(10_000, NODE))
 
         async def call(method, request):
             task = node.process.start_task(on_node(method, request))

@@ -80,7 +80,7 @@ async def test_connection_stats_report_publish_and_delivery_rates_and_omit_idle_
     activity.end(activity.begin(broker_pb2.FetchRequest(topic="denied")))
     for request in (broker_pb2.FetchRequest(topic="log"), queue_pb2.ReceiveRequest(topic="jobs", worker="w")):
         source = activity.begin(request)
-        activity.responded(source, queue_pb2.ReceiveResponse(messages=[{}] * 10))
+        activity.note_response(source, queue_pb2.ReceiveResponse(messages=[{}] * 10))
         activity.end(source)
     for seconds, rates, topics in [(10, (5, 2), ["log", "jobs"]), (100, (0, 0), ["jobs"]), (1_000, (0, 0), [])]:
         activity.now = lambda seconds=seconds: start + seconds  # type: ignore[misc]

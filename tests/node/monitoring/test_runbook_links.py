@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 import yaml
 
-from raftmq.common.auth.permissions import everything
+from raftmq.common.auth.permissions import allow_everything
 from raftmq.health.assessment import Level, Snapshot
 from raftmq.node.monitoring import alerts, diagnostics
 from raftmq.node.monitoring.runbooks import PAGES, page_for
@@ -76,13 +76,13 @@ def test_alert_and_diagnoses_of_a_problem_name_the_same_page(seen: Snapshot, pag
 )
 def test_diagnosis_of_a_partition_names_its_runbook(seen: Snapshot, page: str) -> None:
     [(topic, partition)] = seen.partitions
-    found = diagnostics.explain_partition(seen, topic, partition, everything)
+    found = diagnostics.explain_partition(seen, topic, partition, allow_everything)
     diagnostics.link_runbook(found, "partition")
     assert page in found.steps[-1][0], found
 
 
 def test_name_of_a_queue_does_not_choose_its_page() -> None:
-    [alert] = alerts.of_queues([monitoring_pb2.QueueActivity(declared_name="the certificate is full", paused=True)])
+    [alert] = alerts.queue_alerts([monitoring_pb2.QueueActivity(declared_name="the certificate is full", paused=True)])
     assert "#stuck-queues" in alerts.with_runbook(alert).detail
 
 

@@ -218,7 +218,7 @@ def test_saturated_node_stays_ready_and_shows_in_describe_and_metrics() -> None:
 
         async def describe() -> cluster_pb2.DescribeClusterResponse:
             request = cluster_pb2.DescribeClusterRequest(node_id=2)
-            context = CallContext.starting(5_000, NODE)
+            context = CallContext.for_new_call(5_000, NODE)
             return await cluster.node_core(1).dispatcher.call(rpc_methods.DESCRIBE_CLUSTER, request, context)
 
         view = protobuf_conversion.cluster(cluster.do(1, describe())).view

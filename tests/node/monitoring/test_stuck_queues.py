@@ -174,7 +174,7 @@ def observed():
 
         def ask(method, request):
             async def call():
-                return await first.node_core.dispatcher.call(method, request, CallContext.starting(10_000, NODE))
+                return await first.node_core.dispatcher.call(method, request, CallContext.for_new_call(10_000, NODE))
 
             return sim.finish(first.process, call())
 

@@ -265,21 +265,21 @@ def test_linger_ends_when_requests_stop_or_after_twice_the_commit_latency() -> N
             held.add(PendingAppend(request(records), Tick(now), Tick(9_000), lambda _: None))
 
     come(accumulator.LINGER_FROM, 100)
-    assert held.lingers(Tick(100), commit_ticks=6, shared_by=1)
+    assert held.should_linger(Tick(100), commit_ticks=6, shared_by=1)
     assert held.look_at == 103
     come(1, 102)
-    assert held.lingers(Tick(102), commit_ticks=6, shared_by=1), "it is not time to look"
-    assert held.lingers(Tick(103), commit_ticks=6, shared_by=1)
+    assert held.should_linger(Tick(102), commit_ticks=6, shared_by=1), "it is not time to look"
+    assert held.should_linger(Tick(103), commit_ticks=6, shared_by=1)
     assert held.look_at == 106
-    assert not held.lingers(Tick(106), commit_ticks=6, shared_by=1), "nobody has come"
+    assert not held.should_linger(Tick(106), commit_ticks=6, shared_by=1), "nobody has come"
     held.drain()
     assert not held.is_lingering
     for now in range(200, 212, 3):
         come(accumulator.LINGER_FROM, now)
-        assert held.lingers(Tick(now), commit_ticks=6, shared_by=1)
+        assert held.should_linger(Tick(now), commit_ticks=6, shared_by=1)
     come(1, 212)
     assert held.look_at == 212
-    assert not held.lingers(Tick(212), commit_ticks=6, shared_by=1), "it has waited long enough"
+    assert not held.should_linger(Tick(212), commit_ticks=6, shared_by=1), "it has waited long enough"
     held.drain()
     come(accumulator.LINGER_FROM, 300)
-    assert not held.lingers(Tick(300), commit_ticks=0, shared_by=1)
+    assert not held.should_linger(Tick(300), commit_ticks=0, shared_by=1)

@@ -91,14 +91,16 @@ class CompactedSegment:
         row = self.row
         assert list(self.read()) == expected(self.log, row.before, row.deletions_before, row.log_start)
         assert read_segment(self.log.store, self.generation) == row
-        rows = list(self.log.store.held(self.generation, RECORD, KEY))
+        rows = list(self.log.store.scan_compacted(self.generation, RECORD, KEY))
         hashes = [records.hash_of_record(records.key_offset(key), value) for key, value in rows]
         assert row.digest == sum(int.from_bytes(one, "big") for one in hashes) % 2**128
         assert (row.records, row.size) == (len(rows), sum(len(value) for _, value in rows))
         found = {written.key: written for written in self.read()}
-        keys = dict(self.log.store.held(self.generation, KEY, DELETION))
+        keys = dict(self.log.store.scan_compacted(self.generation, KEY, DELETION))
         assert keys.keys() == {KEY + records.hash_of_key(key) for key in found if key is not None}
-        deletions = [records.key_offset(key) for key, _ in self.log.store.held(self.generation, DELETION, b"\4")]
+        deletions = [
+            records.key_offset(key) for key, _ in self.log.store.scan_compacted(self.generation, DELETION, b"\4")
+        ]
         assert deletions == [written.offset for written in self.read() if written.value is None]
 
 
@@ -219,7 +221,7 @@ def test_corrupt_compacted_segment_raises_storage_error() -> None:
     found = CompactedSegment(log)
     while found.step(end=log.next_index):
         pass
-    (key, value), *_ = log.store.held(GENERATION, RECORD, KEY)
+    (key, value), *_ = log.store.scan_compacted(GENERATION, RECORD, KEY)
     log.store.write([PutHeld(GENERATION, ((key, value[:-1] + b"?"),))])
     for read in (
         lambda: read_segment_records(log.store, GENERATION, Offset(0), EVERYTHING, Term(1)),

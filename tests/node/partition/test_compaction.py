@@ -115,7 +115,7 @@ def test_resumed_snapshot_transfer_converges_if_the_sender_compacted_away_an_abo
     installer = world.nodes[down].replicas.installer
     received = [part for part in parts(0) if not isinstance(part, SnapshotState | SnapshotEnd)]
     for part in received:
-        assert not installer.take(GROUP, part, lambda: None)
+        assert not installer.accept_part(GROUP, part, lambda: None)
         world.run(5)
     last = received[-1]
     assert isinstance(last, SnapshotEntries)
@@ -124,7 +124,7 @@ def test_resumed_snapshot_transfer_converges_if_the_sender_compacted_away_an_abo
     assert begins < world.group(leader).row.raft_start <= last.entries[-1].index
     assert not list(world.group(leader).machine.transactions)  # type: ignore[union-attr]
     for part in parts(last.entries[-1].index + 1):
-        if installer.take(GROUP, part, lambda: None):
+        if installer.accept_part(GROUP, part, lambda: None):
             break
         world.run(5)
     world.heal()

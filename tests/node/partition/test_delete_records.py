@@ -53,14 +53,14 @@ def test_replica_reports_log_indexes_and_offsets_as_no_longer_stored_after_delet
     replicas = partition.node_core(partition.lead).replicas
     group = partition.group(partition.lead, GROUP)
     generation = group.generation
-    assert replicas.stores(generation, index=1, offset=0)
+    assert replicas.needs_generation(generation, index=1, offset=0)
     delete(partition, RECORDS)
     partition.pass_time(1)
-    assert replicas.stores(generation, index=group.row.raft_start, offset=RECORDS)
-    assert not replicas.stores(generation, index=group.row.raft_start - 1)
-    assert not replicas.stores(generation, offset=RECORDS - 1)
+    assert replicas.needs_generation(generation, index=group.row.raft_start, offset=RECORDS)
+    assert not replicas.needs_generation(generation, index=group.row.raft_start - 1)
+    assert not replicas.needs_generation(generation, offset=RECORDS - 1)
     replicas.drop(GROUP)
-    assert not replicas.stores(generation)
+    assert not replicas.needs_generation(generation)
 
 
 def test_deleted_entries_are_kept_for_a_lagging_follower_only_temporarily(partition: Partition) -> None:

@@ -20,7 +20,7 @@ from raftmq.core.records.batch import CheckedBatch, check_batch, make_batch
 from raftmq.core.records.log_entry import LogEntry
 from raftmq.errors import MessageTooLarge, NoLeader, Outcome, OverflowDropped, Overloaded, QueueFull
 from raftmq.node.partition.leader.append import Ack, Acks
-from raftmq.node.partition.leader.backlog_size import Depth, measured, start_that_fits
+from raftmq.node.partition.leader.backlog_size import Depth, measure_depth, start_that_fits
 from raftmq.node.partition.leader.depth_limits import DepthContext, DepthLimiter, Overflows
 from raftmq.node.partition.local_partitions import LocalPartitions
 from raftmq.node.replica.log import Extents, Proposal
@@ -53,18 +53,18 @@ def entries(counts: list[int], wall_ms: int = 0) -> list[LogEntry]:
 def test_partition_backlog_is_measured_from_the_first_unconsumed_offset() -> None:
     log = entries([1, 2, 0, 3])
     extents = extents_of(log)
-    whole = measured(extents, Offset(0), Offset(6), 0, wall_ms=50)
+    whole = measure_depth(extents, Offset(0), Offset(6), 0, wall_ms=50)
     assert whole == Depth(6, sum(entry.stored_bytes for entry in log if entry.count), 50)
-    rest = measured(extents, Offset(3), Offset(8), 7, wall_ms=50)
+    rest = measure_depth(extents, Offset(3), Offset(8), 7, wall_ms=50)
     assert rest == Depth(5, log[3].stored_bytes + 7, 47)
-    assert measured(extents, Offset(6), Offset(6), 0, wall_ms=50) == Depth(0, 0, 0)
+    assert measure_depth(extents, Offset(6), Offset(6), 0, wall_ms=50) == Depth(0, 0, 0)
 
 
 def test_partition_backlog_bytes_count_only_the_unread_part_of_a_batch() -> None:
     """Entries without records never count, because a queue writes several grants and settlements per message."""
     log = entries([100, *[0] * 500])
     extents = extents_of(log)
-    assert measured(extents, Offset(99), Offset(100), 0, wall_ms=0).bytes == -(-log[0].stored_bytes // 100)
+    assert measure_depth(extents, Offset(99), Offset(100), 0, wall_ms=0).bytes == -(-log[0].stored_bytes // 100)
     limit = DepthLimit(max_bytes=log[0].stored_bytes // 2, overflow=Overflow.DROP_OLDEST)
     start = start_that_fits(limit, extents, Offset(0), Offset(100), 0, wall_ms=0)
     assert 50 <= start <= 53
@@ -87,8 +87,8 @@ def test_drop_oldest_leaves_a_backlog_within_all_limits(
     extents = extents_of(log)
     start = start_that_fits(limit, extents, low_offset, end, 0, wall_ms=len(counts))
     assert low_offset <= start <= max(end, low_offset)
-    left = measured(extents, start, end, 0, wall_ms=len(counts))
-    assert left.beyond(limit) is None, (start, left)
+    left = measure_depth(extents, start, end, 0, wall_ms=len(counts))
+    assert left.exceeded_limit(limit) is None, (start, left)
     if not limit:
         assert start == low_offset
 
@@ -108,7 +108,7 @@ def test_estimated_size_and_age_of_a_small_backlog_are_accurate_in_a_long_log() 
         extents.add(log.data(1, payload=new, wall_ms=now))
     end = Offset(log.next_offset)
     size = log.entries[-1].stored_bytes
-    depth = measured(extents, Offset(end - 1_000), end, 0, now)
+    depth = measure_depth(extents, Offset(end - 1_000), end, 0, now)
     assert 7_000 <= depth.age_ms <= 10_000
     assert 1_000 * size <= depth.bytes <= 1_300 * size
 
@@ -120,7 +120,7 @@ def test_backlog_age_of_restored_records_counts_from_the_restore() -> None:
     extents.add(log.data(1, wall_ms=1_000))
     extents.restored_ms = 90_000
     limit = DepthLimit(max_age_ms=5_000, overflow=Overflow.DROP_OLDEST)
-    assert measured(extents, Offset(0), Offset(1), 0, wall_ms=95_000).age_ms == 5_000
+    assert measure_depth(extents, Offset(0), Offset(1), 0, wall_ms=95_000).age_ms == 5_000
     assert start_that_fits(limit, extents, Offset(0), Offset(1), 0, wall_ms=95_000) == 0
     assert start_that_fits(limit, extents, Offset(0), Offset(1), 0, wall_ms=95_001) == 1
 
@@ -189,7 +189,7 @@ def test_in_flight_bytes_count_toward_the_depth_limit() -> None:
     full = FullPartition(Overflow.REJECT, max_records=0, max_bytes=10 * 172 + 300)
     first = batch()
     assert full.admit(first) is None
-    full.gate.appended(LogIndex(11), first)
+    full.gate.note_appended(LogIndex(11), first)
     with pytest.raises(QueueFull) as refused:
         full.admit(batch(), end=11)
     assert refused.value.metadata["measure"] == "bytes"
@@ -310,7 +310,7 @@ def test_uncommitted_records_count_toward_the_depth_limit(partition: Partition) 
 
     def begin() -> asyncio.Task[Ack]:
         task = partition.process(lead).loop.create_task(append(host, GROUP, batch(), Acks.ALL, 2, 60_000, None, limit))
-        partition.process(lead)._due()
+        partition.process(lead)._schedule_turn()
         partition.run(1_000)
         return task
 

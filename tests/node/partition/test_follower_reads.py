@@ -9,7 +9,7 @@ import pytest
 from raftmq.common.ids import Offset
 from raftmq.errors import NotLeader, NotReady, OffsetOutOfRange
 from raftmq.node.partition.leader.append import Acks
-from raftmq.node.partition.partition_reader import Fetched
+from raftmq.node.partition.partition_reader import FetchResult
 from tests.node.controller.nodes import formed
 from tests.support.replica.host import GROUP, Partition
 
@@ -21,11 +21,11 @@ def partition() -> Iterator[Partition]:
     with formed(Partition()) as cluster:
         cluster.create_topic("orders")
         # Every replica learns the in-sync set.
-        cluster.until(lambda: all(cluster.host(n).follows(GROUP) for n in cluster.others(cluster.lead)))
+        cluster.until(lambda: all(cluster.host(n).is_in_sync_follower(GROUP) for n in cluster.others(cluster.lead)))
         yield cluster
 
 
-def fetch(partition: Partition, number: int, offset: int, least: int = 0, max_wait_ms: int = 0) -> Fetched:
+def fetch(partition: Partition, number: int, offset: int, least: int = 0, max_wait_ms: int = 0) -> FetchResult:
     work = partition.host(number).fetch_replica(GROUP, Offset(offset), 1 << 20, 1, max_wait_ms, Offset(least))
     return partition.do(number, work)
 
@@ -55,7 +55,7 @@ def test_follower_long_poll_returns_when_a_record_commits(partition: Partition) 
     follower = partition.others(lead)[0]
     work = partition.host(follower).fetch_replica(GROUP, Offset(0), 1 << 20, 1, 30_000, Offset(0))
     task = partition.process(follower).loop.create_task(work)
-    partition.process(follower)._due()
+    partition.process(follower)._schedule_turn()
     partition.produce(lead, b"news")
     partition.until(task.done)
     assert [batch.count for batch in task.result().batches] == [1]
@@ -87,12 +87,12 @@ def test_isolated_follower_serves_stale_reads_briefly_and_then_rejects_fetches(p
     assert [batch.count for batch in behind.batches] == [1], "committed, if not the newest"
     with pytest.raises((NotReady, NotLeader)):
         fetch(partition, stale, 0, least=2)
-    partition.until(lambda: not partition.host(stale).follows(GROUP))
+    partition.until(lambda: not partition.host(stale).is_in_sync_follower(GROUP))
     with pytest.raises(NotLeader):
         fetch(partition, stale, 0)
     assert fetch(partition, other, 0, least=2).bounds.high_watermark == 2
     partition.network.heal_all()
-    partition.until(lambda: partition.host(stale).follows(GROUP))
+    partition.until(lambda: partition.host(stale).is_in_sync_follower(GROUP))
     assert fetch(partition, stale, 0, least=2, max_wait_ms=30_000).bounds.high_watermark == 2
 
 
@@ -101,6 +101,6 @@ def test_out_of_sync_follower_rejects_fetches(partition: Partition) -> None:
     slow = partition.others(lead)[0]
     partition.nodes[slow].speed.hung = True
     partition.produce(lead, b"a", acks=Acks.QUORUM)
-    partition.until(lambda: not partition.host(slow).follows(GROUP))
+    partition.until(lambda: not partition.host(slow).is_in_sync_follower(GROUP))
     with pytest.raises(NotLeader):
         fetch(partition, slow, 0)

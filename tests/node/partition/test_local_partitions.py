@@ -143,7 +143,7 @@ def test_cancelled_produce_holds_its_memory_until_the_batch_completes(partition:
     partition.hang_followers()
     task = partition.begin(lead, b"x" * (30 * KIB))
     task.cancel()
-    partition.process(lead)._due()
+    partition.process(lead)._schedule_turn()
     partition.until(task.done)
     assert host.held_bytes > 30 * KIB
     partition.hang_followers(hung=False)
@@ -232,7 +232,7 @@ def test_cancelled_long_poll_removes_its_watch(partition: Partition) -> None:
     poll = partition.begin_fetch(lead, 0, max_wait_ms=30_000)
     assert partition.watches(lead) == 1
     poll.cancel()
-    partition.process(lead)._due()
+    partition.process(lead)._schedule_turn()
     partition.until(poll.done)
     assert partition.watches(lead) == 0
 
@@ -342,12 +342,12 @@ def test_only_one_of_two_concurrent_conditional_appends_succeeds(partition: Part
 def test_waiting_for_a_high_watermark_returns_once_it_is_reached_or_raises_not_ready(partition: Partition) -> None:
     lead = partition.lead
     partition.produce(lead, b"a")
-    partition.do(lead, partition.host(lead).reached(GROUP, Offset(1), 100))
+    partition.do(lead, partition.host(lead).wait_for_offset(GROUP, Offset(1), 100))
     with pytest.raises(NotReady):
-        partition.do(lead, partition.host(lead).reached(GROUP, Offset(2), 100))
+        partition.do(lead, partition.host(lead).wait_for_offset(GROUP, Offset(2), 100))
     assert partition.watches(lead) == 0
-    waiting = partition.process(lead).loop.create_task(partition.host(lead).reached(GROUP, Offset(3), 60_000))
-    partition.process(lead)._due()
+    waiting = partition.process(lead).loop.create_task(partition.host(lead).wait_for_offset(GROUP, Offset(3), 60_000))
+    partition.process(lead)._schedule_turn()
     partition.produce(lead, b"b")
     assert not waiting.done()
     partition.produce(lead, b"c")
@@ -411,6 +411,6 @@ def test_produce_during_a_leadership_transfer_fails_retriably(partition: Partiti
 
 def test_stopping_node_transfers_all_its_leaderships(partition: Partition) -> None:
     lead = partition.lead
-    partition.do(lead, partition.node_core(lead).hand_over())
+    partition.do(lead, partition.node_core(lead).transfer_leaderships())
     assert partition.node_core(lead).replicas.led_groups() == []
     assert partition.lead != lead

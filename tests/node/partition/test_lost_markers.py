@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from raftmq.core.partition.transactions import Aborted
+from raftmq.core.partition.transactions import AbortedTransaction
 from raftmq.core.records.batch import FLAG_COMMIT, FLAG_CONTROL
 from raftmq.core.records.placeholders import placeholder
 from raftmq.node.io_interfaces import BatchRow
@@ -12,7 +12,7 @@ from raftmq.v1 import types_pb2
 
 def test_filler_batch_for_lost_records_keeps_transaction_abort_markers_at_their_original_offsets() -> None:
     lost = BatchRow.of(placeholder(7, 1, range(10, 20), 0, 0))
-    aborted = [Aborted(1, 0, 19), Aborted(2, 3, 12), Aborted(3, 15, 25)]
+    aborted = [AbortedTransaction(1, 0, 19), AbortedTransaction(2, 3, 12), AbortedTransaction(3, 15, 25)]
     rows = with_abort_markers([lost], aborted)
     headers = [types_pb2.BatchHeader.FromString(row.header) for row in rows]
     assert [(row.base_offset, row.next_offset) for row in rows] == [(10, 12), (12, 13), (13, 19), (19, 20)]

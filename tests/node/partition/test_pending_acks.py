@@ -15,9 +15,9 @@ def test_waiting_produces_are_released_in_log_order_separately_for_each_acks_lev
     for index in (7, 5, 6):
         waits.add(wait_for(Acks.QUORUM, index, answers))
     waits.add(wait_for(Acks.ALL, 5, answers))
-    assert [wait.index for wait in waits.reached(Acks.QUORUM, LogIndex(6))] == [5, 6]
+    assert [wait.index for wait in waits.pop_up_to(Acks.QUORUM, LogIndex(6))] == [5, 6]
     assert len(waits) == 2
-    assert waits.reached(Acks.ALL, LogIndex(4)) == []
+    assert waits.pop_up_to(Acks.ALL, LogIndex(4)) == []
 
 
 def test_produce_timeout_reports_applied_if_its_entry_committed_and_unknown_otherwise() -> None:
@@ -65,14 +65,14 @@ def test_completed_produces_do_not_accumulate_in_the_timeout_queue() -> None:
     answers = list[Ack | RaftmqError]()
     for index in range(1, 2_000):
         waits.add(wait_for(Acks.QUORUM, index, answers, deadline=1_000_000))
-        for wait in waits.reached(Acks.QUORUM, LogIndex(index)):
+        for wait in waits.pop_up_to(Acks.QUORUM, LogIndex(index)):
             wait.end(LeadershipLost("done"))
     assert len(waits._deadlines) <= 65
 
 
 def test_leader_records_when_each_entry_of_a_pending_produce_was_persisted() -> None:
     waits = PendingAcks()
-    waits.persisted(LogIndex(3), Tick(10))
-    waits.persisted(LogIndex(3), Tick(11))
-    waits.persisted(LogIndex(7), Tick(12))
+    waits.on_persisted(LogIndex(3), Tick(10))
+    waits.on_persisted(LogIndex(3), Tick(11))
+    waits.on_persisted(LogIndex(7), Tick(12))
     assert [waits.persisted_at(LogIndex(index), Tick(99)) for index in (1, 3, 4, 7, 8)] == [10, 10, 12, 12, 99]

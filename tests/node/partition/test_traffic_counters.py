@@ -19,8 +19,8 @@ ACK = Ack(Offset(0), 4, Term(1), LogIndex(2), 0, (NodeId(1),), False, queue_ms=1
 
 def test_produce_metrics_count_records_bytes_and_latency_of_acked_batches() -> None:
     traffic = Traffic()
-    traffic.acknowledged(GROUP, BATCH, Acks.ALL, ACK)
-    traffic.acknowledged(GROUP, BATCH, Acks.QUORUM, ACK)
+    traffic.count_acknowledged(GROUP, BATCH, Acks.ALL, ACK)
+    traffic.count_acknowledged(GROUP, BATCH, Acks.QUORUM, ACK)
     assert traffic.produced == {GROUP: Flow(2, 8, 2 * len(BATCH.payload))}
     assert {name: stage.spread().total for name, stage in traffic.stages.items()} == pytest.approx(
         {"queue": 0.002, "sync": 0.04, "replication": 0.006}
@@ -30,14 +30,14 @@ def test_produce_metrics_count_records_bytes_and_latency_of_acked_batches() -> N
 @pytest.mark.parametrize("acks", [Acks.LEADER, Acks.NONE])
 def test_produce_with_acks_leader_or_none_adds_no_fsync_or_replication_latency_samples(acks: Acks) -> None:
     traffic = Traffic()
-    traffic.acknowledged(GROUP, BATCH, acks, ACK)
+    traffic.count_acknowledged(GROUP, BATCH, acks, ACK)
     assert traffic.produced[GROUP].batches == 1
     assert all(sum(stage.spread().counts) == 0 for stage in traffic.stages.values())
 
 
 def test_duplicate_batch_is_not_counted_in_produce_throughput_or_latency_metrics() -> None:
     traffic = Traffic()
-    traffic.acknowledged(GROUP, BATCH, Acks.ALL, replace(ACK, duplicate=True))
+    traffic.count_acknowledged(GROUP, BATCH, Acks.ALL, replace(ACK, duplicate=True))
     assert traffic.produced == {}
     assert all(sum(stage.spread().counts) == 0 for stage in traffic.stages.values())
 

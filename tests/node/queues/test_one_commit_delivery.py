@@ -30,7 +30,7 @@ class Flow(Queue):
         acks = after and SettleRequest(tokens_of(after), SettleKind.ACK, 10_000)
         work = ask(self.node_core(self.lead).queues, self.known, lambda group: group.receive(request, acks))
         task = self.process(self.lead).loop.create_task(work)
-        self.process(self.lead)._due()
+        self.process(self.lead)._schedule_turn()
         self.pass_time(MOMENT_S)
         return task
 
@@ -155,7 +155,7 @@ def test_record_of_an_open_transaction_is_not_leased():
         cluster.begin()
         assert cluster.receive() == []
         leader = cluster.leader(GROUP)
-        record = cluster.at(leader).queue_groups.known("orders", WORKERS)
+        record = cluster.at(leader).queue_groups.find_group("orders", WORKERS)
         request = ReceiveRequest("w", 10, 1 << 20, 30_000, wait_ms=50_000)
         work = ask(cluster.node_core(leader).queues, record, lambda group: group.receive(request))
         task = cluster.process(leader).loop.create_task(work)

@@ -141,7 +141,7 @@ def test_full_queue_group_and_full_partition_each_get_their_own_log_message(limi
     with capture_logs() as logs:
         for _ in range(2):
             overflows.refuse(GROUP, Overflow.REJECT, 1)
-            overflows.passed_over(GROUP, Overflow.SAMPLE, "workers", 3)
+            overflows.note_dropped(GROUP, Overflow.SAMPLE, "workers", 3)
     assert [(line["event"], line["topic"], line.get("queue"), line["policy"], line["records"]) for line in logs] == [
         ("partition is full", "orders", None, "reject", 1),
         ("queue group is full", "orders", "workers", "sample", 3),

@@ -28,7 +28,7 @@ from raftmq.node.queues import read_ahead
 from raftmq.node.queues.deliveries import read_deliveries
 from raftmq.node.queues.group_leader import ARRIVAL_WAIT_MS
 from raftmq.node.queues.outputs import ReadRecords
-from raftmq.node.queues.pending_receives import NOTHING, Leased
+from raftmq.node.queues.pending_receives import NOTHING, ReceiveLease
 from raftmq.node.queues.queue_leader import QueueLeader
 from raftmq.node.queues.read_ahead import AHEAD, STEP_AHEAD
 from raftmq.node.queues.record_cache import ENQUEUE_MAX, Ages, DecodedBatch
@@ -96,10 +96,10 @@ class Partition:
         bases = range(first - first % self._batch, end, self._batch)
         return [DecodedBatch(Offset(base), [self._record] * self._batch, 1, self._batch) for base in bases]
 
-    def parked(self, queue):
+    def on_dead_letters(self, queue):
         pass
 
-    def overflowed(self, name, records):
+    def on_overflow(self, name, records):
         pass
 
     def receive(self, worker="a", messages=1, **more):
@@ -124,7 +124,7 @@ class Partition:
         entry = self.entries.popleft()
         ops = tuple(one.op for one in entry if one.op is not None)
         now = Now(*self.stamp())
-        self.leader.outputs.applied(entry, self.queues.apply(QueueCommand(ops), now, Bounds(0, self.next_offset)))
+        self.leader.outputs.on_applied(entry, self.queues.apply(QueueCommand(ops), now, Bounds(0, self.next_offset)))
         return ops
 
     def run(self):
@@ -228,8 +228,8 @@ def test_receive_byte_limit_uses_each_messages_size_not_the_batch_mean():
         return DecodedBatch(Offset(offset - offset % 1000), [large, *[small] * 999], 1, 103_000)
 
     partition = Partition(50_000)
-    leased = Leased(Granted(LeaseId(3), 1_000, range(0, 50_000, 1000), {}), b"secret")
-    deliveries = asyncio.run(read_deliveries(partition.group, SimpleNamespace(at=at), leased, 250_000))
+    leased = ReceiveLease(Granted(LeaseId(3), 1_000, range(0, 50_000, 1000), {}), b"secret")
+    deliveries = asyncio.run(read_deliveries(partition.group, SimpleNamespace(batch_at=at), leased, 250_000))
     assert [delivery.offset for delivery in deliveries] == [0, 1000, 2000]
     assert [(op.kind, op.offsets) for op in partition.run()] == [(SettleKind.RELEASE, list(range(3000, 50_000, 1000)))]
 
@@ -323,12 +323,12 @@ def test_under_random_queue_events_each_receive_is_answered_once_and_no_lease_is
         partition.machine.next_offset = partition.next_offset = partition.next_offset + rng.randint(1, 4)
 
     def acknowledge(leased):
-        if isinstance(leased, Leased) and leased.granted.offsets:
+        if isinstance(leased, ReceiveLease) and leased.granted.offsets:
             outputs.submit(Settle(QUEUE, leased.granted.lease, leased.secret, SettleKind.ACK, leased.granted.offsets))
 
     def refuse():
         if may_refuse and partition.entries:
-            outputs.applied(partition.entries.pop(), Overloaded("the log is full"))
+            outputs.on_applied(partition.entries.pop(), Overloaded("the log is full"))
 
     events = [
         receive, append, refuse, partition.advance, partition.advance,
@@ -338,7 +338,7 @@ def test_under_random_queue_events_each_receive_is_answered_once_and_no_lease_is
         lambda: calls and group.end_wait(rng.choice(calls)),
         lambda: calls and group.abandon(rng.choice(calls), has_failed=rng.random() < 0.5),
         lambda: calls and acknowledge(rng.choice(calls).outcome),
-        lambda: rng.random() < 0.2 and group.leave(rng.choice("ab")),
+        lambda: rng.random() < 0.2 and group.on_worker_left(rng.choice("ab")),
         lambda: setattr(partition, "now", partition.now + rng.choice([1, 50, 500])),
     ]  # fmt: skip
     for _ in range(600):
@@ -347,13 +347,13 @@ def test_under_random_queue_events_each_receive_is_answered_once_and_no_lease_is
     while partition.run():
         pass
     if not may_refuse:  # a lease whose release was refused has to expire
-        owned = {call.outcome.granted.lease for call in calls if isinstance(call.outcome, Leased)}
+        owned = {call.outcome.granted.lease for call in calls if isinstance(call.outcome, ReceiveLease)}
         assert {number for number, lease in group.state.leases if lease.outstanding} <= owned
     receive()
     partition.advance()
     partition.leader.close()
     for entry in partition.entries:
-        outputs.applied(entry, LeadershipLost("another node leads"))
+        outputs.on_applied(entry, LeadershipLost("another node leads"))
     assert responses == Counter(range(1, attempts + 1))
 
 
@@ -389,7 +389,7 @@ def close_at_random(rng, settings, is_deleted):
         lambda: group.sweeper.catch_up(caller()),
         lambda: group.receive(ReceiveRequest("a", 1, 1_000, 1_000), caller()),
         lambda: partition.entries and partition.commit(),
-        lambda: partition.entries and outputs.applied(partition.entries.pop(), Overloaded("the log is full")),
+        lambda: partition.entries and outputs.on_applied(partition.entries.pop(), Overloaded("the log is full")),
         lambda: partition.reads and partition.read(),
         lambda: setattr(partition, "now", partition.now + 200),
     ]  # fmt: skip
@@ -401,7 +401,7 @@ def close_at_random(rng, settings, is_deleted):
         group.sweeper.catch_up(caller())
     partition.leader.close()
     for entry in partition.entries:
-        outputs.applied(entry, LeadershipLost("another node leads"))
+        outputs.on_applied(entry, LeadershipLost("another node leads"))
     assert [len(own) for own in answers] == [1] * len(answers)
     assert outputs.reads == reads
     assert not outputs.has_ops

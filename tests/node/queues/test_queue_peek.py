@@ -11,7 +11,7 @@ from raftmq.core.metadata.queue_groups import SetQueueGroup
 from raftmq.core.partition.queues.delivery_state import RecordState
 from raftmq.core.records.batch import check_batch, make_batch
 from raftmq.node.partition.leader.append import Acks
-from raftmq.node.queues.peek import PEEK_BYTES, Peeked
+from raftmq.node.queues.peek import PEEK_BYTES, PeekedRecord
 from raftmq.settings import QueueSettings
 from raftmq.v1 import types_pb2
 from tests.node.controller.nodes import formed
@@ -37,7 +37,9 @@ def publish(queue: Queue, *records: types_pb2.Record) -> None:
     queue.do(queue.lead, append(queue.host(queue.lead), GROUP, batch, Acks.ALL, 2, 5_000))
 
 
-def peek(queue: Queue, place: RecordState, offset: int = 0, most: int = 100) -> tuple[list[Peeked], Offset | None]:
+def peek(
+    queue: Queue, place: RecordState, offset: int = 0, most: int = 100
+) -> tuple[list[PeekedRecord], Offset | None]:
     queues = queue.node_core(queue.lead).queues
     return queue.do(queue.lead, queue_calls.peek(queues, queue.known, place, offset, most))
 

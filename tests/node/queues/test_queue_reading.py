@@ -12,7 +12,7 @@ from raftmq.core.records.batch import check_batch, make_batch
 from raftmq.errors import OffsetOutOfRange
 from raftmq.node.partition.leader.append import Acks
 from raftmq.node.queues import deliveries
-from raftmq.node.queues.peek import PEEK_BYTES, Peeked
+from raftmq.node.queues.peek import PEEK_BYTES, PeekedRecord
 from raftmq.node.queues.record_cache import DecodedBatch, Records
 from raftmq.node.queues.request_types import ReceiveRequest, SettleKind
 from raftmq.testing.sim.invariants import log
@@ -85,14 +85,14 @@ def test_peek_returns_none_for_unreadable_dead_letters(queue: Queue, monkeypatch
     queue.damage({LARGE + 1})
     queues = queue.node_core(queue.lead).queues
 
-    def letters(offset: int) -> tuple[list[Peeked], Offset | None]:
+    def letters(offset: int) -> tuple[list[PeekedRecord], Offset | None]:
         return queue.do(queue.lead, unrouted(queues, queue.known, offset))
 
-    def parked(offset: int) -> tuple[list[Peeked], Offset | None]:
+    def parked(offset: int) -> tuple[list[PeekedRecord], Offset | None]:
         return queue.do(queue.lead, peek(queues, queue.known, RecordState.PARKED, offset))
 
     for page_from in (letters, parked):
-        found: list[Peeked] = []
+        found: list[PeekedRecord] = []
         following: int | None = 0
         while following is not None:
             page, following = page_from(following)
@@ -107,13 +107,13 @@ def test_receive_skips_leased_messages_that_were_trimmed(queue: Queue, monkeypat
     """Between the grant and the reading somebody may seek the group elsewhere, and retention take the records."""
     append(queue, make_batch([types_pb2.Record(value=b"%d" % number) for number in range(4)]))
     assert take(queue, SettleKind.ACK, 1) == [0]
-    at = Records.at
+    at = Records.batch_at
 
     async def trimmed(records: Records, offset: Offset) -> DecodedBatch | None:
         if offset < 3:
             raise OffsetOutOfRange("the log begins at offset 3")
         return await at(records, offset)
 
-    monkeypatch.setattr(Records, "at", trimmed)
+    monkeypatch.setattr(Records, "batch_at", trimmed)
     monkeypatch.setattr(deliveries, "_cached_deliveries", lambda *_: None)  # as if the cache had evicted them
     assert take(queue, SettleKind.ACK, 3) == [3]

@@ -157,7 +157,7 @@ def test_queue_group_not_yet_known_to_the_partition_shows_no_messages_and_reject
     for place in OPEN_STATES:
         assert queue.run_there(peek(queues, new, place)) == ([], None)
     assert queue.run_there(unrouted(queues, new)) == ([], None)
-    assert queue.run_there(ask(queues, new, lambda group: group.processed([b"k"], LIMIT_MS))) == []
+    assert queue.run_there(ask(queues, new, lambda group: group.look_up_processed([b"k"], LIMIT_MS))) == []
     count = queue.run_there(redrive(queues, new))
     assert count == RedriveCount(0, 0, 0)
     assert queue.run_there(queues.group(GROUP, new)).depth() == GroupDepth(None, 2)

@@ -13,7 +13,7 @@ from raftmq.core.metadata.queue_groups import SetQueueGroup
 from raftmq.core.partition.queues.commands import SettleKind, Status
 from raftmq.errors import DeadlineExceeded, QueuePaused
 from raftmq.node.queues import pending_receives
-from raftmq.node.queues.request_types import DeliveryToken, Received, ReceiveRequest, SettleRequest
+from raftmq.node.queues.request_types import DeliveryToken, ReceiveRequest, ReceiveResult, SettleRequest
 from raftmq.settings import QueueSettings
 from tests.node.controller.nodes import formed
 from tests.support.replica.queue_calls import ask
@@ -27,7 +27,7 @@ LEASE_MS = 30_000
 class RetryQueue(Queue):
     """A partition with helpers that send receive calls to its leader."""
 
-    def call(self, attempt_id: str, wait_ms: int = 0, messages: int = 2) -> asyncio.Task[Received]:
+    def call(self, attempt_id: str, wait_ms: int = 0, messages: int = 2) -> asyncio.Task[ReceiveResult]:
         """Start a receive call and run it until it waits."""
         request = ReceiveRequest("w", messages, 1 << 20, LEASE_MS, wait_ms, attempt_id)
         work = ask(self.node_core(self.lead).queues, self.known, lambda group: group.receive(request))
@@ -35,7 +35,7 @@ class RetryQueue(Queue):
         self.pass_time(0.2)
         return task
 
-    def ask(self, attempt_id: str, wait_ms: int = 0) -> Received:
+    def ask(self, attempt_id: str, wait_ms: int = 0) -> ReceiveResult:
         task = self.call(attempt_id, wait_ms)
         self.until(task.done)
         return task.result()

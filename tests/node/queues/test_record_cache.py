@@ -77,10 +77,10 @@ async def test_undecodable_batch_yields_unreadable_placeholder_records() -> None
 
     held: dict[int, bytes] = {}
     records = Records(read, held_in(held), RecordCache())
-    broken = await records.at(Offset(1))
+    broken = await records.batch_at(Offset(1))
     assert broken is not None
     assert (broken.base_offset, broken.next_offset, broken.is_readable) == (0, 3, False)
-    good = await records.at(Offset(3))
+    good = await records.batch_at(Offset(3))
     assert good is not None
     assert good.is_readable
     assert good.records[0].value == b"good"
@@ -106,10 +106,12 @@ async def test_record_cache_keeps_the_requested_batch_when_read_ahead_overflows(
     cache = RecordCache(MOST)
     records = Records(read, held_in({}), cache)
     for each in log:
-        found = await records.at(each.base_offset)
+        found = await records.batch_at(each.base_offset)
         assert found is not None
         assert (found.base_offset, len(found.records), found.is_readable) == (each.base_offset, each.count, True)
-        assert records.known(Offset(each.base_offset + each.count - 1)) is found, "it is in memory for whoever is next"
+        assert records.cached_batch(Offset(each.base_offset + each.count - 1)) is found, (
+            "it is in memory for whoever is next"
+        )
         assert cache.total <= max(MOST, found.memory)
 
 
@@ -124,18 +126,18 @@ async def test_record_cache_is_shared_by_partitions_and_expires_idle_batches() -
     cache = RecordCache(40_000)
     first = Records(read, held_in({}), cache)
     second = Records(read, held_in({}), cache)
-    one = await first.at(Offset(0))
+    one = await first.batch_at(Offset(0))
     assert one is not None
     assert 25_000 < one.memory < 40_000, "decoded, small records take much more than in the log"
-    await second.at(Offset(0))
-    assert first.known(Offset(0)) is None
-    assert second.known(Offset(0)) is not None
+    await second.batch_at(Offset(0))
+    assert first.cached_batch(Offset(0)) is None
+    assert second.cached_batch(Offset(0)) is not None
     cache.shrink(cache.total - 1)
-    assert second.known(Offset(0)) is None
-    await second.at(Offset(0))
+    assert second.cached_batch(Offset(0)) is None
+    await second.batch_at(Offset(0))
     clock.advance(IDLE_S + 1)
     cache.expire()
-    assert second.known(Offset(0)) is None
+    assert second.cached_batch(Offset(0)) is None
     assert cache.total == 0
 
 
@@ -148,16 +150,16 @@ async def test_queue_read_falls_back_to_a_messages_saved_copy_if_retention_trims
         return [row(0, batch)]
 
     async def trimmed(_: Offset, __: int) -> list[BatchRow]:
-        found = await Records(whole, held_in({}), RecordCache()).at(Offset(0))
+        found = await Records(whole, held_in({}), RecordCache()).batch_at(Offset(0))
         assert found is not None
         held[0] = pack_held(found, Offset(0))
         raise OffsetOutOfRange("the log begins later")
 
-    found = await Records(trimmed, held_in(held), RecordCache()).at(Offset(0))
+    found = await Records(trimmed, held_in(held), RecordCache()).batch_at(Offset(0))
     assert found is not None
     assert found.records[0].value == b"x"
     with pytest.raises(OffsetOutOfRange):
-        await Records(trimmed, held_in({}), RecordCache()).at(Offset(0))
+        await Records(trimmed, held_in({}), RecordCache()).batch_at(Offset(0))
 
 
 async def test_queue_record_read_returns_data_loss_errors_as_values_but_raises_not_leader_errors() -> None:
@@ -167,10 +169,10 @@ async def test_queue_record_read_returns_data_loss_errors_as_values_but_raises_n
         raise failure
 
     records = Records(read, held_in({}), RecordCache())
-    assert await records.attempt(Offset(0)) is failure
+    assert await records.try_batch_at(Offset(0)) is failure
     failure = NotLeader("somebody else does")
     with pytest.raises(NotLeader):
-        await records.attempt(Offset(0))
+        await records.try_batch_at(Offset(0))
 
 
 async def test_message_that_is_both_in_the_log_and_in_a_copy_saved_from_retention_is_enqueued_only_once() -> None:
@@ -183,10 +185,10 @@ async def test_message_that_is_both_in_the_log_and_in_a_copy_saved_from_retentio
 
     held: dict[int, bytes] = {}
     records = Records(read, held_in(held), RecordCache())
-    whole = await Records(read, held_in({}), RecordCache()).at(Offset(0))
+    whole = await Records(read, held_in({}), RecordCache()).batch_at(Offset(0))
     assert whole is not None
     held[1] = pack_held(whole, Offset(1))
-    found = [await records.at(Offset(1)), await records.at(Offset(2))]
+    found = [await records.batch_at(Offset(1)), await records.batch_at(Offset(2))]
     ordered = QueueSettings(ordered_by_key=True, fair_by="key")
     introduction = enqueue_op(QueueId(1), ordered, Offset(1), [one for one in found if one is not None])
     assert (introduction.first, introduction.next) == (1, 4)
@@ -211,9 +213,9 @@ async def test_record_cache_reads_ahead_only_on_sequential_access() -> None:
     cache = RecordCache()
     records = Records(read, held_in({}), cache)
     for offset in range(0, 1_000_000, 100_000):
-        assert await records.at(Offset(offset + 5)) is not None
+        assert await records.batch_at(Offset(offset + 5)) is not None
     assert asked == [1] * 10
     assert cache.total < 100 * (len(batch.records) + RECORD_BYTES)
     for offset in range(10, 5_000, 50):
-        assert await records.at(Offset(offset)) is not None
+        assert await records.batch_at(Offset(offset)) is not None
     assert asked[10:] == [READ_BYTES], "who goes on, or nearly, has what follows read at once"

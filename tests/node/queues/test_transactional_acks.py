@@ -82,7 +82,7 @@ async def test_in_flight_transactional_ack_already_fences_older_producer_epochs(
 async def test_transactional_ack_raises_not_ready_unless_the_partition_joined_the_transaction() -> None:
     setting = LeasedPartition()
     enlistment = setting.leader.enlistments.begin(SHOP)
-    setting.leader.enlistments.void(SHOP)
+    setting.leader.enlistments.invalidate(SHOP)
     for given in (None, enlistment):
         assert list(map(type, await setting.reserve(0, 5, given))) == [NotReady]
     setting.expect_well(closed=0, leased=3)

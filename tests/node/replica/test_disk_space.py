@@ -104,7 +104,7 @@ async def test_disk_space_monitor_logs_only_level_changes_and_reclaims_space_onc
     disk = FakeFileSystem()
     with capture_logs() as logs:
         for disk.free in (9_000, 999, 900, 300, 800, 2_000, 3_000):
-            await disk.watch.look()
+            await disk.watch.measure()
     assert disk.levels == [LOW, FULL, LOW, AMPLE]
     # Under another name than "level", which in a log line is the line's own.
     assert [line["disk"] for line in logs] == ["low", "full", "low", "ample"]
@@ -116,30 +116,30 @@ async def test_disk_space_monitor_reclaims_space_again_after_its_interval(monkey
     monkeypatch.setattr(resource_limits, "RECLAIM_EVERY_S", 0.0)
     disk = FakeFileSystem()
     for disk.free in (999, 999, 5_000, 5_000):
-        await disk.watch.look()
+        await disk.watch.measure()
     assert disk.reclaimed == 2
 
 
 async def test_disk_space_status_is_unchanged_when_measuring_free_space_fails() -> None:
     disk = FakeFileSystem()
     disk.free = 10
-    await disk.watch.look()
+    await disk.watch.measure()
     disk.error = OSError(errno.EIO, "input/output error")
-    await disk.watch.look()
+    await disk.watch.measure()
     assert disk.levels == [FULL]
 
 
 async def test_storage_error_during_space_reclaim_is_reported() -> None:
     disk = FakeFileSystem()
     disk.free, disk.broken = 10, StorageError("no room to make room")
-    await disk.watch.look()
+    await disk.watch.measure()
     assert [str(failure) for failure in disk.failures] == ["no room to make room"]
 
 
 async def test_disk_space_monitor_does_not_fail_the_node_if_reclaiming_space_runs_out_of_space() -> None:
     disk = FakeFileSystem()
     disk.free, disk.broken = 10, StorageExhausted("another time")
-    await disk.watch.look()
+    await disk.watch.measure()
     assert disk.reclaimed == 1
     assert disk.failures == []
 

@@ -29,16 +29,16 @@ class Node:
         self.heartbeats.set_peers(NODES)
         self.adaptive_timeout = AdaptiveTimeout(RaftConfig(LEAST, INTERVAL), self.heartbeats)
         self.now = Tick(5_000)
-        assert self.adaptive_timeout.beats(self.now)
+        assert self.adaptive_timeout.heartbeats_due(self.now)
 
     def beat(self, *late: int) -> None:
         for one in late:
             self.now = Tick(self.now + INTERVAL + one)
-            assert self.adaptive_timeout.beats(self.now)
+            assert self.adaptive_timeout.heartbeats_due(self.now)
 
     def hear(self, one: ReplicaId, lateness: int) -> None:
         peer = PeerInfo(one.node, one.store, BootCount(1))
-        self.heartbeats.heard(peer, self.now)
+        self.heartbeats.note_frame(peer, self.now)
         self.heartbeats.on_heartbeat(peer, NodeHeartbeat(1, 0, None, lateness_ms=lateness))
 
 
@@ -56,9 +56,9 @@ def test_occasional_single_stalls_do_not_lengthen_the_adaptive_election_timeout(
     node = Node()
     for sequence in range(1, 5):
         node.beat(*[0] * 50)
-        node.adaptive_timeout.asked(SLOW.node, sequence, node.now)
+        node.adaptive_timeout.note_heartbeat_sent(SLOW.node, sequence, node.now)
         node.beat(outage)
-        node.adaptive_timeout.answered(SLOW.node, sequence, node.now)
+        node.adaptive_timeout.note_heartbeat_acked(SLOW.node, sequence, node.now)
         node.beat(0)
         assert {node.adaptive_timeout.with_leader(one) for one in (SLOW, QUICK, None)} == {LEAST}
         assert node.heartbeats.lateness == 0
@@ -112,9 +112,9 @@ def test_slow_heartbeat_replies_lengthen_the_election_timeout_for_that_peer() ->
     node = Node()
     node.beat(0)
     for sequence in (1, 2):
-        node.adaptive_timeout.asked(SLOW.node, sequence, node.now)
+        node.adaptive_timeout.note_heartbeat_sent(SLOW.node, sequence, node.now)
         node.beat(*[0] * 21)
-        node.adaptive_timeout.answered(SLOW.node, sequence, node.now)
+        node.adaptive_timeout.note_heartbeat_acked(SLOW.node, sequence, node.now)
     node.beat(0)
     assert node.adaptive_timeout.with_leader(SLOW) > 2_000
     assert node.adaptive_timeout.with_leader(QUICK) == LEAST
@@ -123,9 +123,9 @@ def test_slow_heartbeat_replies_lengthen_the_election_timeout_for_that_peer() ->
 def test_heartbeat_lost_in_a_reconnect_does_not_lengthen_the_election_timeout() -> None:
     node = Node()
     node.beat(0)
-    node.adaptive_timeout.asked(SLOW.node, 1, node.now)
-    node.adaptive_timeout.connected(SLOW.node)
-    node.adaptive_timeout.answered(SLOW.node, 2, Tick(node.now + 5_000))
+    node.adaptive_timeout.note_heartbeat_sent(SLOW.node, 1, node.now)
+    node.adaptive_timeout.note_connected(SLOW.node)
+    node.adaptive_timeout.note_heartbeat_acked(SLOW.node, 2, Tick(node.now + 5_000))
     node.beat(0)
     assert node.adaptive_timeout.with_leader(SLOW) == LEAST
 
@@ -138,13 +138,13 @@ def test_heartbeats_to_an_unresponsive_peer_are_throttled() -> None:
         node.beat(0)
         if node.adaptive_timeout.may_beat(SLOW.node, node.now):
             sent.append((len(sent) + 1, node.now))
-            node.adaptive_timeout.asked(SLOW.node, *sent[-1])
+            node.adaptive_timeout.note_heartbeat_sent(SLOW.node, *sent[-1])
 
     for _ in range(50):
         beat()
     silent = [later - at for (_, at), (_, later) in pairwise(sent[AHEAD - 1 :])]
     assert set(silent) == {LEAST // 2}, "two in each election timeout, whatever it says"
-    node.adaptive_timeout.answered(SLOW.node, len(sent), node.now)
+    node.adaptive_timeout.note_heartbeat_acked(SLOW.node, len(sent), node.now)
     before = len(sent)
     for _ in range(AHEAD):
         beat()
@@ -153,7 +153,7 @@ def test_heartbeats_to_an_unresponsive_peer_are_throttled() -> None:
 
 def test_process_startup_does_not_count_as_event_loop_lag() -> None:
     heartbeats = NodeHeartbeats(lambda _: None)
-    assert AdaptiveTimeout(RaftConfig(LEAST, INTERVAL), heartbeats).beats(Tick(10**9))
+    assert AdaptiveTimeout(RaftConfig(LEAST, INTERVAL), heartbeats).heartbeats_due(Tick(10**9))
     assert heartbeats.lateness == 0
 
 
@@ -162,7 +162,7 @@ def test_loop_lag_estimate_converges_on_a_steady_lag(late: int) -> None:
     lateness = LoopLag(10_000)
     for _ in range(2_000):
         lateness.note(late)
-    assert late <= lateness.expected < late * 1.1
+    assert late <= lateness.expected_ms < late * 1.1
 
 
 @pytest.mark.parametrize("seed", range(1, 5))
@@ -220,7 +220,7 @@ def test_leader_waits_longer_before_stepping_down_only_if_it_or_most_followers_a
     node.hear(SLOW, 300)
     node.hear(QUICK, 30)
     node.beat(0, 30, 30)
-    assert (timeout.with_leader(me), timeout.slack(SLOW.node)) == (LEAST, 1)
+    assert (timeout.with_leader(me), timeout.timeout_factor(SLOW.node)) == (LEAST, 1)
     node.hear(QUICK, 300)
     node.beat(0)
     assert timeout.with_leader(me) > 2 * LEAST

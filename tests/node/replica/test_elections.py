@@ -170,7 +170,7 @@ def test_leader_deposed_right_after_its_election_fails_pending_proposals_and_rea
 def set_preferred_leader(world: World, first: int, *others: int) -> None:
     """Tell the replicas on `others` that `first` is the preferred leader of the new group."""
     for number in others:
-        world.nodes[NodeId(number)].replicas.elections.leave_to(GROUP, world.nodes[NodeId(first)].replica)
+        world.nodes[NodeId(number)].replicas.elections.defer_to_preferred(GROUP, world.nodes[NodeId(first)].replica)
 
 
 @pytest.mark.parametrize("seed", range(1, 5))

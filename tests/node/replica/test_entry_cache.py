@@ -129,7 +129,7 @@ SIZE = entries(1)[0].size + ENTRY_OVERHEAD_BYTES
 def test_single_raft_group_may_use_the_whole_memory_budget_of_the_log_cache() -> None:
     budget = EntryCacheBudget(10 * SIZE)
     group = FakeReplica(1, 10)
-    budget.used(group)
+    budget.note_use(group)
     assert group.tail.bytes == budget.total == 10 * SIZE
 
 
@@ -139,11 +139,11 @@ def test_entry_cache_budget_evicts_from_the_least_recently_used_group_first() ->
     middle = FakeReplica(2, 4)
     busy = FakeReplica(3, 4)
     for group in (idle, middle, busy):
-        budget.used(group)
+        budget.note_use(group)
     assert [group.tail.bytes // SIZE for group in (idle, middle, busy)] == [2, 4, 4]
-    budget.used(idle)
+    budget.note_use(idle)
     late = FakeReplica(4, 5)
-    budget.used(late)
+    budget.note_use(late)
     assert [group.tail.bytes // SIZE for group in (idle, middle, busy, late)] == [2, 0, 3, 5]
     assert budget.total == 10 * SIZE
 
@@ -154,14 +154,14 @@ def test_log_cache_over_its_memory_limit_evicts_only_unpinned_entries() -> None:
     free = FakeReplica(2, 3)
     busy = FakeReplica(3, 3, kept=3)
     for group in (stuck, free, busy):
-        budget.used(group)
+        budget.note_use(group)
     assert [group.tail.bytes // SIZE for group in (stuck, free, busy)] == [3, 0, 3]
     assert budget.total == 6 * SIZE
 
 
 def test_removed_group_no_longer_counts_toward_the_entry_cache_budget() -> None:
     budget = EntryCacheBudget(4 * SIZE)
-    budget.used(FakeReplica(1, 4))
+    budget.note_use(FakeReplica(1, 4))
     budget.forget(GroupId(1))
     budget.forget(GroupId(1))
     assert budget.total == 0

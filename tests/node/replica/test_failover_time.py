@@ -30,7 +30,7 @@ def default_cluster(seed: int):
 def isolate_leader(cluster: FrontEndCluster, how: Cut) -> int:
     (leader,) = (
         core.controller.node_id
-        for core in cluster.sim.assemblies
+        for core in cluster.sim.node_cores
         if core.replicas.leads(core.controller.image.topics["orders"].partitions[0].group)
     )
     for other in set(NODES) - {leader}:

@@ -28,10 +28,10 @@ class Node:
 
 def exchange(leader: Node, follower: Node, now: int) -> tuple[NodeHeartbeat, list[tuple[GroupId, Term]]]:
     """Exchange a heartbeat and its response. Return the heartbeat and the groups that the leader learns it has lost."""
-    beat = leader.beats.beat(follower.info.node)
-    follower.beats.heard(leader.info, Tick(now))
+    beat = leader.beats.build_heartbeat(follower.info.node)
+    follower.beats.note_frame(leader.info, Tick(now))
     ack, _ = follower.beats.on_heartbeat(leader.info, beat)
-    leader.beats.heard(follower.info, Tick(now))
+    leader.beats.note_frame(follower.info, Tick(now))
     return beat, leader.beats.on_ack(follower.info, ack, Tick(now))
 
 
@@ -40,7 +40,7 @@ def pair() -> tuple[Node, Node]:
     follower = Node(2)
     for node in (leader, follower):
         node.terms[G] = Term(4)
-    leader.beats.lead(G, Term(4), {NodeId(2)})
+    leader.beats.note_leading(G, Term(4), {NodeId(2)})
     return leader, follower
 
 
@@ -51,7 +51,7 @@ def test_first_node_heartbeat_lists_all_raft_groups_that_the_node_leads_and_late
     assert first.led is not None
     assert first.led.terms == {G: 4}
     assert second.led is None
-    leader.beats.lead(H, Term(2), {NodeId(2)})
+    leader.beats.note_leading(H, Term(2), {NodeId(2)})
     third, _ = exchange(leader, follower, 30)
     assert third.led is not None
     assert (third.led.terms, third.led.since) == ({H: 2}, first.led_version), "and then only what has changed"
@@ -60,10 +60,10 @@ def test_first_node_heartbeat_lists_all_raft_groups_that_the_node_leads_and_late
 
 def test_node_heartbeat_to_an_older_release_lists_all_raft_groups_it_leads_instead_of_a_delta() -> None:
     leader, follower = pair()
-    first = leader.beats.beat(follower.info.node)
+    first = leader.beats.build_heartbeat(follower.info.node)
     leader.beats.on_ack(follower.info, NodeHeartbeatAck(1, first.led_version, {}, takes_changes=False), Tick(10))
-    leader.beats.lead(H, Term(2), {NodeId(2)})
-    second = leader.beats.beat(follower.info.node)
+    leader.beats.note_leading(H, Term(2), {NodeId(2)})
+    second = leader.beats.build_heartbeat(follower.info.node)
     assert second.led == LedSet(second.led_version, {G: Term(4), H: Term(2)})
 
 
@@ -81,12 +81,12 @@ def test_follower_learns_which_raft_groups_a_peer_leads_despite_lost_or_repeated
         chance = rng.random()
         if chance < 0.2:
             led[group] = Term(rng.randrange(1, 4))
-            leader.beats.lead(group, led[group], {there})
+            leader.beats.note_leading(group, led[group], {there})
         elif chance < 0.35:
             led.pop(group, None)
-            leader.beats.unlead(group)
+            leader.beats.note_not_leading(group)
         elif chance < 0.55:
-            beats.append(leader.beats.beat(there))
+            beats.append(leader.beats.build_heartbeat(there))
             assert versions.setdefault(beats[-1].led_version, dict(led)) == led
             changes += bool(beats[-1].led and beats[-1].led.since)
         elif chance < 0.8 and beats:
@@ -111,8 +111,8 @@ def test_leadership_changes_to_send_in_node_heartbeats_do_not_accumulate_for_an_
     leader, follower = pair()
     exchange(leader, follower, 10)
     for group in map(GroupId, range(100, 1_100)):
-        leader.beats.lead(group, Term(1), {NodeId(2)})
-        leader.beats.unlead(group)
+        leader.beats.note_leading(group, Term(1), {NodeId(2)})
+        leader.beats.note_not_leading(group)
     beat, _ = exchange(leader, follower, 20)
     assert beat.led == LedSet(beat.led_version, {G: Term(4)})
 
@@ -131,7 +131,7 @@ def test_node_heartbeat_resets_the_election_timer_only_for_the_raft_groups_and_t
 def test_heartbeat_ack_received_before_becoming_leader_does_not_count_for_check_quorum() -> None:
     leader, follower = pair()
     exchange(leader, follower, 10)
-    leader.beats.lead(H, Term(2), {NodeId(2)})
+    leader.beats.note_leading(H, Term(2), {NodeId(2)})
     assert leader.beats.follower_contact(H, Term(2), follower.replica) == NEVER
     follower.terms[H] = Term(2)
     exchange(leader, follower, 20)
@@ -142,7 +142,7 @@ def test_heartbeat_ack_reports_a_followers_higher_term_to_the_leader() -> None:
     leader, follower = pair()
     exchange(leader, follower, 10)
     follower.terms[G] = Term(6)
-    follower.beats.term_changed(G)
+    follower.beats.on_term_changed(G)
     _, over = exchange(leader, follower, 20)
     assert over == [(G, Term(6))]
     assert leader.beats.follower_contact(G, Term(4), follower.replica) == NEVER
@@ -159,7 +159,7 @@ def test_heartbeat_ack_from_a_node_without_the_replica_does_not_count_for_check_
 def test_node_heartbeat_does_not_reset_the_election_timer_of_a_group_the_sender_no_longer_leads() -> None:
     leader, follower = pair()
     exchange(leader, follower, 10)
-    leader.beats.unlead(G)
+    leader.beats.note_not_leading(G)
     exchange(leader, follower, 20)
     assert follower.beats.leader_contact(G, Term(4), leader.replica) == NEVER
 
@@ -168,17 +168,17 @@ def test_heartbeat_with_a_higher_boot_count_signals_a_restart_and_one_with_a_low
     leader, follower = pair()
     exchange(leader, follower, 10)
     reborn = Node(1, boot=2)
-    assert follower.beats.heard(reborn.info, Tick(20)) is SenderStatus.RESTARTED
+    assert follower.beats.note_frame(reborn.info, Tick(20)) is SenderStatus.RESTARTED
     assert follower.beats.peer(NodeId(1)).boot == 2
     assert follower.beats.leader_contact(G, Term(4), leader.replica) == NEVER
-    assert follower.beats.heard(leader.info, Tick(30)) is SenderStatus.OUTDATED
+    assert follower.beats.note_frame(leader.info, Tick(30)) is SenderStatus.OUTDATED
     assert follower.beats.peer(NodeId(1)).boot == 2
     assert follower.beats.peer(NodeId(1)).heard == 20
 
 
 def test_node_heartbeat_lists_the_raft_groups_it_leads_again_after_a_lost_heartbeat() -> None:
     leader, follower = pair()
-    leader.beats.beat(follower.info.node)  # lost
+    leader.beats.build_heartbeat(follower.info.node)  # lost
     beat, _ = exchange(leader, follower, 10)
     assert beat.led is not None
 
@@ -208,7 +208,7 @@ def test_local_wall_clock_is_trusted_unless_most_peers_disagree(mine: int, other
     beats.set_peers([NodeId(number) for number in range(2, 10)])
     for number, wall_ms in enumerate(others, 2):
         peer = PeerInfo(NodeId(number), StoreId(1), BootCount(1))
-        beats.heard(peer, Tick(100))
+        beats.note_frame(peer, Tick(100))
         beats.on_heartbeat(peer, NodeHeartbeat(1, 0, None, wall_ms=wall_ms))
     assert beats.plausible_wall(Tick(100), mine) == plausible
     assert beats.plausible_wall(Tick(170), mine + 70) == plausible + 70, "their clocks go on, heard or not"

@@ -109,7 +109,7 @@ class FakeReplicas:
         self.reads = []
         return (self.due.pop(0) if self.due else None), reads
 
-    def persisted(self, done: Round) -> None:
+    def on_persisted(self, done: Round) -> None:
         self._hear(f"persisted {done.number}")
 
     def read_done(self, result: ReadResult) -> None:
@@ -119,7 +119,7 @@ class FakeReplicas:
         self._hear(f"unreadable: {reason}")
         return True
 
-    def stores(self, generation, index, offset):
+    def needs_generation(self, generation, index, offset):
         return generation == 1 and all(at is None or at >= self.log_start for at in (index, offset))
 
     def tick(self) -> None:
@@ -440,7 +440,7 @@ async def in_a_tick(bench: DriverHarness) -> None:
 
 
 async def from_outside(bench: DriverHarness) -> None:
-    with bench.driver.fatal():
+    with bench.driver.stop_on_error():
         assert bench.pump.error is not None
         raise bench.pump.error
 

@@ -33,13 +33,13 @@ def test_cached_in_sync_set_is_not_overwritten_by_an_older_term_or_empty_leader_
     leading = LeaderTable(
         NodeId(1), FrozenClock(), NodeHeartbeats(lambda group: None), Barriers(), ReplicaEvents(), NO_APPLICATION, 100
     )
-    leading.learn(notice(3, 2, 1, 2))
-    leading.learn(notice(2, 3, 1, 3))
-    leading.learn(notice(3, 2))
+    leading.store_announcement(notice(3, 2, 1, 2))
+    leading.store_announcement(notice(2, 3, 1, 3))
+    leading.store_announcement(notice(3, 2))
     assert leading.known[GROUP] == notice(3, 2, 1, 2)
-    leading.learn(notice(3, 2, 2))
+    leading.store_announcement(notice(3, 2, 2))
     assert leading.known[GROUP] == notice(3, 2, 2)
-    leading.learn(notice(4, 3))
+    leading.store_announcement(notice(4, 3))
     assert leading.known[GROUP] == notice(4, 3)
 
 
@@ -52,5 +52,5 @@ def test_leader_table_ignores_a_replayed_announcement_with_a_lower_sequence_numb
     second = replace(notice(3, 2, 1, 2, 3), sequence=8)
     for each in (first, second, first):
         (piece,) = encode_frame(Frame(notices=(each,)))
-        leading.learn(*decode_frame(parse_frame(piece.data), replica(2), replica(1)).frame.notices)
+        leading.store_announcement(*decode_frame(parse_frame(piece.data), replica(2), replica(1)).frame.notices)
     assert leading.known[GROUP] == second

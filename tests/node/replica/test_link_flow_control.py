@@ -113,18 +113,18 @@ def test_raft_groups_blocked_by_a_full_peer_link_resume_in_order_a_few_at_a_time
     full = {DOWN}
     links = LinkFlowControl(lambda node, channel, more: node not in full and more < 1_000)
     groups = [GroupId(number) for number in range(AT_ONCE + 3, 0, -1)]
-    assert not any(links.takes(group, DOWN, Channel.BULK) for group in groups)
+    assert not any(links.has_capacity(group, DOWN, Channel.BULK) for group in groups)
     assert links.begin() == [], "there is no room yet"
     full.clear()
     assert links.begin() == groups[:AT_ONCE]
     assert links.begin() == groups[AT_ONCE:]
     assert links.begin() == []
-    assert links.takes(groups[0], DOWN, Channel.BULK)
+    assert links.has_capacity(groups[0], DOWN, Channel.BULK)
     links.fill(DOWN, Channel.BULK, 1_000)
-    assert not links.takes(groups[1], DOWN, Channel.BULK), "what this round sends counts, too"
-    assert links.takes(groups[1], DOWN, Channel.RAFT), "the other stream has a queue of its own"
+    assert not links.has_capacity(groups[1], DOWN, Channel.BULK), "what this round sends counts, too"
+    assert links.has_capacity(groups[1], DOWN, Channel.RAFT), "the other stream has a queue of its own"
     links.begin()
-    assert links.takes(groups[1], DOWN, Channel.BULK)
+    assert links.has_capacity(groups[1], DOWN, Channel.BULK)
 
 
 def test_new_large_entry_reaches_a_follower_while_other_groups_still_catch_up() -> None:
@@ -146,7 +146,7 @@ def test_groups_with_new_entries_and_groups_that_catch_up_take_turns_on_a_full_l
     for _ in range(5):
         links.begin()
         for group in (behind, behind, busy, busy):
-            if links.takes(group, DOWN, Channel.BULK, urgent=group == busy):
+            if links.has_capacity(group, DOWN, Channel.BULK, urgent=group == busy):
                 links.fill(DOWN, Channel.BULK, KIB)
                 served.append(group)
     assert served[1:] == [behind, busy, behind, busy]

@@ -111,7 +111,7 @@ def test_deleted_and_recreated_replica_does_not_send_the_old_replicas_pending_re
     replicas.drop(GROUP)
     replicas.create(GROUP, everyone(world), eager=False)
     sent.clear()
-    replicas.persisted(made)
+    replicas.on_persisted(made)
     assert not [message for frame in sent for message in frame.messages]
 
 
@@ -139,7 +139,7 @@ def test_follower_sends_its_append_reply_on_fsync_completion_without_another_wak
     assert made is not None
     assert made.must_sync
     follower.wake = False
-    follower.replicas.persisted(made)
+    follower.replicas.on_persisted(made)
     assert [type(message.message) for frame in sent for message in frame.messages] == [AppendReply]
     assert group.node.persisted_index == entry.index
     assert not follower.wake, "there is nothing to do"
@@ -161,14 +161,14 @@ def test_fsync_completion_wakes_the_leaders_raft_loop_only_if_the_commit_index_a
         return answers, made
 
     answers, made = append(Acks.LEADER)
-    here.replicas.persisted(made)
+    here.replicas.on_persisted(made)
     assert len(answers) == 1, "its own disk was all that was waited for"
     assert not here.wake
     _, made = append(Acks.QUORUM)
     last = group.node.last_index
     group.step(AppendReply(follower.replica, here.replica, group.node.term, last), world.time.tick())
     assert group.node.commit_index < last
-    here.replicas.persisted(made)
+    here.replicas.on_persisted(made)
     assert group.node.commit_index == last
     assert here.wake
 
@@ -241,7 +241,7 @@ def test_restarted_follower_is_in_sync_only_after_an_append_reply(world: World) 
     world.crash(follower.number)
     reborn = PeerInfo(follower.number, follower.info.store, BootCount(follower.info.boot + 1))
     replicas = node(world, leader).replicas
-    replicas.on_frame(reborn, Frame(heartbeat=follower.replicas.heartbeats.beat(NodeId(leader))))
+    replicas.on_frame(reborn, Frame(heartbeat=follower.replicas.heartbeats.build_heartbeat(NodeId(leader))))
     assert follower.replica not in in_sync.members(world.time.tick())
     led = world.group(leader).node
     answer = AppendReply(follower.replica, node(world, leader).replica, led.term, led.last_index)
@@ -272,11 +272,13 @@ def test_raft_frames_sent_before_a_peers_restart_or_by_an_unknown_node_are_ignor
     replicas = node(world, leader).replicas
     higher = Term(before.term + 1)
     vote = RequestVote(follower.replica, group.me, higher, before.last_index, before.term, False, True)
-    beat = Frame(heartbeat=follower.replicas.heartbeats.beat(NodeId(leader)), messages=(GroupMessage(GROUP, vote),))
+    beat = Frame(
+        heartbeat=follower.replicas.heartbeats.build_heartbeat(NodeId(leader)), messages=(GroupMessage(GROUP, vote),)
+    )
     replicas.on_frame(old, beat)
     assert replicas.heartbeats.peer(follower.number).boot == follower.info.boot
     replicas.on_frame(PeerInfo(NodeId(9), old.store, old.boot), beat)
-    assert replicas.silence(NodeId(9)) > 1 << 40
+    assert replicas.silence_ms(NodeId(9)) > 1 << 40
     assert group.node.status() == before
     replicas.on_frame(follower.info, beat)
     assert group.node.term == higher, "its process of now is heard"
@@ -301,7 +303,7 @@ def test_node_heartbeat_to_a_newly_added_peer_lists_the_raft_groups_that_the_nod
     replicas.set_nodes([NodeId(leader), *others])
     world.run(300)
     replicas.set_nodes(list(world.nodes))
-    beat = replicas.heartbeats.beat(NodeId(follower))
+    beat = replicas.heartbeats.build_heartbeat(NodeId(follower))
     assert beat.led is not None
     assert GROUP in beat.led.terms
     world.crash(others[0])
@@ -399,7 +401,7 @@ def test_raft_message_with_an_implausibly_high_term_is_dropped_but_a_plausible_t
             target.replicas.on_frame(peer, Frame(messages=(GroupMessage(GROUP, message),)))
     world.run(50)
     assert (world.leaders(), world.group(leader).node.term) == ([leader], term)
-    assert world.group(leader).node.terms_refused == 4  # the largest one is no term at all
+    assert world.group(leader).node.refused_term_count == 4  # the largest one is no term at all
     honest = AppendReply(node(world, other).replica, target.replica, Term(term + 1000), LogIndex(0))
     target.replicas.on_frame(peer, Frame(messages=(GroupMessage(GROUP, honest),)))
     assert world.group(leader).node.term == term + 1000

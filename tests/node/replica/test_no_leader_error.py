@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raftmq.common.ids import NodeId
-from raftmq.node.replica.membership import SILENT_AFTER_MS, missing, no_leader
+from raftmq.node.replica.membership import SILENT_AFTER_MS, no_leader_error, nodes_missing_for_quorum
 
 THREE = [NodeId(1), NodeId(2), NodeId(3)]
 
@@ -24,14 +24,14 @@ THREE = [NodeId(1), NodeId(2), NodeId(3)]
 def test_no_leader_error_lists_the_missing_voters_only_when_the_quorum_is_lost(
     voters: list[NodeId], away: list[int], expected: list[int]
 ) -> None:
-    assert missing(voters, away.__contains__) == expected
+    assert nodes_missing_for_quorum(voters, away.__contains__) == expected
 
 
 def test_no_leader_error_distinguishes_an_election_from_a_lost_quorum() -> None:
     silence = {1: 0, 2: SILENT_AFTER_MS, 3: 10}
-    assert "election" in no_leader("orders/0", THREE, silence.__getitem__).message
+    assert "election" in no_leader_error("orders/0", THREE, silence.__getitem__).message
     silence[3] = SILENT_AFTER_MS
-    lost = no_leader("orders/0", THREE, silence.__getitem__).message
+    lost = no_leader_error("orders/0", THREE, silence.__getitem__).message
     assert lost.startswith(
         "orders/0 has lost its quorum: it has replicas on nodes 1, 2, 3, and those on 2, 3 do not answer"
     )

@@ -116,7 +116,7 @@ def test_starved_node_is_put_on_probation(orders: Orders) -> None:
 
 def test_nodes_that_are_equally_starved_stay_in_sync(orders: Orders) -> None:
     orders.starve(1, 2, 3)
-    assert not any(core.replicas.probation.nodes for core in orders.sim.assemblies)
+    assert not any(core.replicas.probation.nodes for core in orders.sim.node_cores)
 
 
 def test_node_on_probation_is_admitted_when_another_node_dies(orders: Orders) -> None:

@@ -19,7 +19,7 @@ def read_back() -> ReadBack:
 
 def order(read_back: ReadBack) -> RoundOutput:
     outbox = RoundOutput(1)
-    read_back.order(READER, LogIndex(1), LogIndex(2), outbox)
+    read_back.request_read(READER, LogIndex(1), LogIndex(2), outbox)
     return outbox
 
 
@@ -31,24 +31,24 @@ def test_leader_starts_only_one_disk_read_at_a_time_for_a_lagging_follower(read_
 def test_log_truncation_clears_the_entries_cached_for_a_lagging_follower(read_back: ReadBack) -> None:
     log = LogBuilder()
     entries = (log.data(), log.data())
-    read_back.done(order(read_back).reads[0], entries)
+    read_back.on_read_done(order(read_back).reads[0], entries)
     assert read_back.range(READER, LogIndex(1), LogIndex(2), 1 << 20) == entries
-    read_back.truncated()
+    read_back.on_log_truncated()
     assert read_back.range(READER, LogIndex(1), LogIndex(2), 1 << 20) == ()
 
 
 def test_disk_read_started_before_a_truncation_is_discarded(read_back: ReadBack) -> None:
     log = LogBuilder()
     (ordered,) = order(read_back).reads
-    read_back.truncated()
-    read_back.done(ordered, (log.data(), log.data()))
+    read_back.on_log_truncated()
+    read_back.on_read_done(ordered, (log.data(), log.data()))
     assert read_back.range(READER, LogIndex(1), LogIndex(2), 1 << 20) == ()
     assert len(order(read_back).reads) == 1, "the read is requested again"
 
 
 def test_log_read_that_fails_because_of_a_truncation_is_not_treated_as_corruption(read_back: ReadBack) -> None:
     (before,) = order(read_back).reads
-    read_back.truncated()
-    assert not read_back.failed(before)
+    read_back.on_log_truncated()
+    assert not read_back.on_read_failed(before)
     (after,) = order(read_back).reads
-    assert read_back.failed(after)
+    assert read_back.on_read_failed(after)

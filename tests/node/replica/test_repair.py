@@ -258,11 +258,11 @@ def test_accepting_data_loss_skips_only_the_lost_records_within_the_given_offset
 
 def test_simulator_invariant_fails_if_a_lost_record_is_skipped_without_an_operator_accepting_it(alone):
     lose_everywhere(alone, 5)
-    alone.checker.histories.of(GROUP).given_up = [range(5), range(6, RECORDS)]
+    alone.checker.histories.for_group(GROUP).given_up = [range(5), range(6, RECORDS)]
 
     def destroy_and_check():
-        alone.do(1, alone.node_core(1).repairer.give_up(GROUP, [1], range(5, 6)))
-        alone.checker.full()
+        alone.do(1, alone.node_core(1).repairer.abandon_lost_records(GROUP, [1], range(5, 6)))
+        alone.checker.check_all_replicas()
 
     with pytest.raises(AssertionError, match="neither deleted nor given up"):
         destroy_and_check()
@@ -300,14 +300,14 @@ def lose_everywhere(cluster, *offsets):
 
 def time_out_on(monkeypatch, silent):
     """Let the node `silent` fail once it is asked to give records up."""
-    give_up_on = Repairer._give_up_on
+    give_up_on = Repairer._abandon_on_node
 
     async def failing(self, node, group, offsets):
         if offsets and node == silent:
             raise DeadlineExceeded("no response")
         return await give_up_on(self, node, group, offsets)
 
-    monkeypatch.setattr(Repairer, "_give_up_on", failing)
+    monkeypatch.setattr(Repairer, "_abandon_on_node", failing)
 
 
 def test_accept_data_loss_command_succeeds_if_the_first_replica_applies_it_and_another_times_out(cluster, monkeypatch):
@@ -463,7 +463,7 @@ def plan_of(cluster):
 
 def recover(cluster):
     plan = plan_of(cluster)
-    cluster.do(1, cluster.node_core(1).recovery.carry_out(plan.id))
+    cluster.do(1, cluster.node_core(1).recovery.execute_plan(plan.id))
 
 
 @pytest.mark.parametrize("start", [0, 12])

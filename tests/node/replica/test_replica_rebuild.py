@@ -151,7 +151,7 @@ def test_replica_damaged_again_after_a_rebuild_halts_instead_of_being_rebuilt_ag
     world, leader = filled()
     follower = next(n for n in world.nodes if n != leader)
     first = world.group(follower)
-    world.nodes[NodeId(follower)].replicas.damage_found(first, "unreadable")
+    world.nodes[NodeId(follower)].replicas.on_damage_found(first, "unreadable")
     assert world.run(1_000, until=lambda: world.group(follower) is not first)
     assert world.run(30_000, until=lambda: is_repaired(world, follower)), world.describe()
     second = world.group(follower)
@@ -215,7 +215,7 @@ def test_damaged_leader_is_rebuilt_only_after_a_lagging_follower_catches_up(part
 
 def report_damage(partition, number):
     replica = partition.group(number, GROUP)
-    partition.process(number).post(partition.node_core(number).replicas.damage_found, replica, "unreadable")
+    partition.process(number).post(partition.node_core(number).replicas.on_damage_found, replica, "unreadable")
     return replica
 
 
@@ -265,7 +265,7 @@ def test_two_damaged_replicas_are_rebuilt_one_at_a_time(partition):
 
 
 def consent(world, leader, number, term=0):
-    return world.nodes[leader].replicas.rebuilder.consent(GROUP, world.group(number).me, term, world.time.tick())
+    return world.nodes[leader].replicas.rebuilder.allow_rebuild(GROUP, world.group(number).me, term, world.time.tick())
 
 
 def start_over(world, number, given, spare_bytes=1 << 40):
@@ -282,7 +282,7 @@ def test_leader_allows_only_one_of_three_replicas_at_a_time_to_discard_its_data_
 
 def test_leader_with_a_damaged_log_refuses_a_followers_request_to_rebuild():
     world, leader = filled()
-    world.nodes[leader].replicas.damage_found(world.group(leader), "unreadable")
+    world.nodes[leader].replicas.on_damage_found(world.group(leader), "unreadable")
     with pytest.raises(PreconditionFailed):
         consent(world, leader, leader % 3 + 1)
 

@@ -26,7 +26,7 @@ def cluster():
 
 
 def committed(cluster):
-    history = cluster.checker.histories.of(GROUP)
+    history = cluster.checker.histories.for_group(GROUP)
     return [history.entry(index) for index in range(1, len(history.chains))]
 
 

@@ -110,7 +110,7 @@ def test_node_keeps_its_cached_cluster_metadata_while_its_metadata_replica_is_re
     number = cluster.others(cluster.leader())[0]
     replica = cluster.group(number)
     image = cluster.image(number)
-    cluster.process(number).post(cluster.node_core(number).replicas.damage_found, replica, "unreadable")
+    cluster.process(number).post(cluster.node_core(number).replicas.on_damage_found, replica, "unreadable")
 
     def is_whole_again():
         assert cluster.image(number).version >= image.version

@@ -59,7 +59,7 @@ async def run_snapshot_fetch(
     replicas = world.nodes[NodeId(down)].replicas
     receiver = SnapshotReceiver(replicas, fetch)
     replicas.installer._fetching.add(GROUP)
-    receiver.ordered(SnapshotFetch(GROUP, NodeId(leader), LogIndex(0)))
+    receiver.start_fetch(SnapshotFetch(GROUP, NodeId(leader), LogIndex(0)))
     await until(world, lambda: not replicas.installer._fetching)
     return receiver
 
@@ -263,7 +263,7 @@ async def test_replica_that_installs_a_snapshot_while_sending_one_aborts_the_sen
     assert await anext(sent)
     assert await anext(sent)
     give(world, follower, snapshot[:-1])
-    world.nodes[NodeId(follower)].replicas.installer.take(GROUP, snapshot[-1], lambda: None)
+    world.nodes[NodeId(follower)].replicas.installer.accept_part(GROUP, snapshot[-1], lambda: None)
     assert world.run(20, lambda: not world.group(follower).status.is_running)
     with pytest.raises(Unavailable):
         await anext(sent)

@@ -76,7 +76,7 @@ def test_replica_ignores_raft_messages_while_switching_to_a_snapshot() -> None:
     world.cut = {(NodeId(a), NodeId(down)) for a in (1, 2, 3)}
     world.restart(down)
     give(world, down, parts_for(world, leader)[:-1])
-    world.nodes[NodeId(down)].replicas.installer.take(GROUP, parts_for(world, leader)[-1], lambda: None)
+    world.nodes[NodeId(down)].replicas.installer.accept_part(GROUP, parts_for(world, leader)[-1], lambda: None)
     group = world.group(down)
     assert world.run(100, lambda: not group.status.is_running)
     before = group.node.status()
@@ -127,10 +127,10 @@ def test_snapshot_membership_comes_from_its_last_membership_entry() -> None:
         other = replace(head, meta=replace(meta, membership=members), chain=entry.chain)
         snapshot = IncomingSnapshot(Generation(9), other, PartitionMachine)
         for part in [*parts[:-3], SnapshotEntries((entry,))]:
-            snapshot.take(part)
+            snapshot.accept_part(part)
         assert snapshot.row(old).memberships == ((entry.index, members),)
         with pytest.raises(CorruptEntry, match="state" if fits else "configuration"):
-            snapshot.take(SnapshotEnd(bytes(16)))
+            snapshot.accept_part(SnapshotEnd(bytes(16)))
 
 
 def test_new_replica_does_not_reuse_the_storage_id_of_an_unfinished_snapshot_install() -> None:
@@ -332,7 +332,7 @@ def test_up_to_date_replica_does_not_start_a_snapshot_install() -> None:
     world, _leader, follower, parts = lagging()
     world.heal()
     assert world.run(20_000, world.equal)
-    assert world.nodes[NodeId(follower)].replicas.installer.take(GROUP, parts[0], lambda: None)
+    assert world.nodes[NodeId(follower)].replicas.installer.accept_part(GROUP, parts[0], lambda: None)
     assert world.group(follower).row.installing is None
 
 
@@ -348,7 +348,7 @@ def test_snapshot_is_dropped_if_the_log_catches_up_first() -> None:
     assert world.run(20_000, world.equal)
     assert generations(world, follower) > {before}
     give(world, follower, parts[-1:])
-    installs.ended(GROUP)
+    installs.on_transfer_ended(GROUP)
     assert_replicas_converge(world)
     assert world.group(follower).generation == before
     assert world.group(follower).machine.next_offset == 13
@@ -404,7 +404,7 @@ def test_concurrent_state_flush_does_not_erase_the_stored_snapshot_in_progress_m
     world.group(follower).row = replace(world.group(follower).row, commit_index=LogIndex(applied - 1))
     node.replicas.flusher.unflushed.add(GROUP)
     node.replicas.flush_state()
-    node.replicas.installer.take(GROUP, parts[0], lambda: None)
+    node.replicas.installer.accept_part(GROUP, parts[0], lambda: None)
     world.run(20)
     assert [row.installing for row in node.store.replicas()] == [world.group(follower).row.installing] != [None]
 
@@ -427,7 +427,7 @@ def switching() -> tuple[World, int, int]:
     """Return the world, the leader, and a follower whose switch to a snapshot is not durable yet."""
     world, leader, follower, parts = lagging()
     give(world, follower, parts[:-1])
-    world.nodes[NodeId(follower)].replicas.installer.take(GROUP, parts[-1], lambda: None)
+    world.nodes[NodeId(follower)].replicas.installer.accept_part(GROUP, parts[-1], lambda: None)
     assert world.run(20, lambda: not world.group(follower).status.is_running)
     return world, leader, follower
 

@@ -10,7 +10,7 @@ from raftmq.common.ids import Offset, QueueId
 from raftmq.core.partition.queues.delivery_state import QueueGroup
 from raftmq.core.partition.queues.held_records import HeldRecords
 from raftmq.core.partition.queues.settings import QueueSettings
-from raftmq.node.partition.leader.backlog_size import Depth, measured, start_that_fits
+from raftmq.node.partition.leader.backlog_size import Depth, measure_depth, start_that_fits
 from raftmq.node.partition.leader.depth_limits import QueueGroupDepth
 from raftmq.node.replica import undeliverable_offsets
 from raftmq.settings import DepthLimit, Overflow
@@ -23,12 +23,12 @@ pytestmark = pytest.mark.extended
 def test_queue_depth_counts_records_of_an_open_transaction_but_not_of_an_aborted_one() -> None:
     log = Log()
     log.write(99, producer=7)
-    assert measured(log.extents, Offset(0), log.end, 0, wall_ms=50).records == 99, "it may still be committed"
+    assert measure_depth(log.extents, Offset(0), log.end, 0, wall_ms=50).records == 99, "it may still be committed"
     log.finish(7, commit=False)
-    assert measured(log.extents, Offset(0), log.end, 0, wall_ms=50) == Depth(0, 0, 0)
+    assert measure_depth(log.extents, Offset(0), log.end, 0, wall_ms=50) == Depth(0, 0, 0)
     plain = log.write(2)
     log.abort(5)
-    assert measured(log.extents, Offset(0), log.end, 0, wall_ms=50) == Depth(2, plain.stored_bytes, 48)
+    assert measure_depth(log.extents, Offset(0), log.end, 0, wall_ms=50) == Depth(2, plain.stored_bytes, 48)
 
 
 def test_drop_oldest_does_not_count_aborted_records_toward_the_limit() -> None:
@@ -48,7 +48,7 @@ def test_queue_group_depth_excludes_aborted_records() -> None:
         QueueId(1), "workers", DepthLimit(max_records=2), QueueGroup(QueueSettings(), 0, HeldRecords())
     )
     assert group.depth(log.extents, log.end, 0, wall_ms=3).records == 2
-    assert group.fitting(log.extents, log.end) is None
+    assert group.count_within_limits(log.extents, log.end) is None
 
 
 @pytest.mark.parametrize("seed", range(3))

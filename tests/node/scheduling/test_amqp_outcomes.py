@@ -28,7 +28,7 @@ def cluster():
 
 @pytest.fixture
 def budget(cluster):
-    budget = cluster.sim.assemblies[0].local_partitions.budget
+    budget = cluster.sim.node_cores[0].local_partitions.budget
     budget.limit = budget.capacity = 8 * MB
     return budget
 
@@ -60,7 +60,7 @@ def test_publishers_of_more_than_the_memory_all_finish(cluster, budget, channels
             assert await amqp.count("jobs") == 30 * 6
 
     cluster.run(publish_together())
-    assert not budget.used
+    assert not budget.used_bytes
 
 
 def test_transactions_that_fit_one_at_a_time_all_commit(cluster, budget):
@@ -79,7 +79,7 @@ def test_transactions_that_fit_one_at_a_time_all_commit(cluster, budget):
             assert await amqp.count("jobs") == 24 * 3
 
     cluster.run(commit_together())
-    assert not budget.used
+    assert not budget.used_bytes
 
 
 def test_small_messages_get_through_while_others_hold_all_memory(cluster, budget):
@@ -96,7 +96,7 @@ def test_small_messages_get_through_while_others_hold_all_memory(cluster, budget
 
 
 def test_another_users_waits_do_not_keep_a_dead_consumer_alive(cluster):
-    scheduler = cluster.sim.assemblies[0].scheduler
+    scheduler = cluster.sim.node_cores[0].scheduler
     crowd = AmqpCrowd(cluster, None, "jobs")
 
     async def take_over():
@@ -122,7 +122,7 @@ def test_deferred_deliveries_do_not_count_against_a_queues_length(cluster, budge
             budget.take(8 * MB, Purpose.RESPONSES)
             await amqp.publish("short", *[bytes(100_000)] * 6)
             assert amqp.refused == [5, 6], "the consumer has credit for three, and the queue has room for one"
-            budget.give(8 * MB, Purpose.RESPONSES)
+            budget.release(8 * MB, Purpose.RESPONSES)
             for _ in range(3):
                 await consumer.delivery()
             assert await amqp.count("short") == 1

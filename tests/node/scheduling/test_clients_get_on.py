@@ -77,13 +77,13 @@ async def run(cluster, workload):
 def test_live_clients_get_on_and_a_dead_one_loses_its_message(seed):
     workload = Workload(seed)
     with front_end_cluster(seed, workload.nodes) as cluster:
-        budgets = [node.local_partitions.budget for node in cluster.sim.assemblies]
+        budgets = [node.local_partitions.budget for node in cluster.sim.node_cores]
         for budget in budgets:
             budget.capacity = workload.capacity
             budget.limit = workload.capacity if workload.has_limit else 0
-        for node in cluster.sim.assemblies:
+        for node in cluster.sim.node_cores:
             node.dispatcher.quotas._now = now
         kept_s = cluster.run(run(cluster, workload), limit_s=200)
         paused_s = sum(length_s for _, length_s in workload.pauses)
         assert kept_s <= CROWDS[workload.protocol].timeout_s + paused_s + REDELIVERY_S
-        assert [(budget.used, budget.held_bytes()) for budget in budgets] == [(0, {})] * workload.nodes
+        assert [(budget.used_bytes, budget.held_bytes()) for budget in budgets] == [(0, {})] * workload.nodes

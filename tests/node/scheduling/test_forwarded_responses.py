@@ -30,7 +30,7 @@ async def test_call_reserves_the_size_of_the_last_response_from_its_source(is_re
     for source in ("orders", "orders", "news"):
         await leader.responses.receive(source, leader.answer, is_repeatable=is_repeatable)
     assert leader.reserved == [0, MB, 0]
-    assert not leader.budget.used
+    assert not leader.budget.used_bytes
 
 
 @pytest.mark.parametrize(("is_repeatable", "reserved"), [(True, [0, MB]), (False, [0])])
@@ -40,7 +40,7 @@ async def test_only_a_read_drops_a_response_for_which_there_is_no_memory(is_repe
     call = asyncio.create_task(leader.responses.receive("orders", leader.answer, is_repeatable=is_repeatable))
     await asyncio.sleep(0)
     assert call.done() is not is_repeatable
-    leader.budget.give(16 * MB, Purpose.RESPONSES)
+    leader.budget.release(16 * MB, Purpose.RESPONSES)
     assert len(await call) == MB
     assert leader.reserved == reserved
 

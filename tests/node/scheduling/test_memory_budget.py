@@ -21,14 +21,14 @@ def test_memory_budget_rejects_calls_sooner_when_the_resident_set_size_is_high()
     budget = MemoryBudget(100 * MIB)
     budget.take(10 * MIB)
     budget.observe(70 * MIB)
-    assert (budget.used, budget.allowed) == (10 * MIB, 40 * MIB)
+    assert (budget.used_bytes, budget.allowed_bytes) == (10 * MIB, 40 * MIB)
     budget.check(30 * MIB)
     with pytest.raises(MemoryPressure) as refused:
         budget.check(30 * MIB + 1)
     assert refused.value.outcome is Outcome.NOT_APPLIED
     assert refused.value.retriable
     assert refused.value.retry_after_ms > 0
-    budget.give(10 * MIB)
+    budget.release(10 * MIB)
     budget.check(90 * MIB)
 
 
@@ -56,7 +56,7 @@ def test_memory_monitor_reports_pressure_only_while_resident_memory_is_near_the_
     watch = MemoryWatch(budget, lambda: next(readings), lambda: None)
     tight = []
     for _ in range(4):
-        watch.look()
+        watch.measure()
         tight.append(budget.is_tight)
     assert tight == [False, True, True, False]
 
@@ -92,8 +92,11 @@ def test_memory_budget_bounds_usage_but_admits_a_request_of_any_size_if_none_is_
             continue
         budget.take(size)
         for_small = limit // LEAST_SHARE // 2 if size <= SMALL_BYTES else 0
-        assert budget.used == size or resident + budget.used <= max(limit, resident + limit // LEAST_SHARE) + for_small
-    budget.give(budget.used)
+        assert (
+            budget.used_bytes == size
+            or resident + budget.used_bytes <= max(limit, resident + limit // LEAST_SHARE) + for_small
+        )
+    budget.release(budget.used_bytes)
     budget.check(1 << 41)
 
 

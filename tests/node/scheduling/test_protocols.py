@@ -72,7 +72,7 @@ def test_amqp_consumers_of_a_stream_share_one_fetch(cluster: FrontEndCluster, mo
         await asyncio.sleep(15)
 
     cluster.run(follow())
-    assert cluster.sim.assemblies[0].local_partitions.budget.by_purpose == dict.fromkeys(Purpose, 0)
+    assert cluster.sim.node_cores[0].local_partitions.budget.by_purpose == dict.fromkeys(Purpose, 0)
 
 
 def test_a_share_fetch_does_not_poll_idle_partitions(cluster: FrontEndCluster, monkeypatch) -> None:
@@ -92,7 +92,7 @@ def test_a_share_fetch_does_not_poll_idle_partitions(cluster: FrontEndCluster, m
 
 
 def test_overloaded_node_extends_the_sessions_of_share_group_members(cluster: FrontEndCluster) -> None:
-    scheduler = cluster.sim.assemblies[0].scheduler
+    scheduler = cluster.sim.node_cores[0].scheduler
 
     async def stay_silent() -> None:
         async with cluster.kafka_requests(1) as kafka:
@@ -132,7 +132,7 @@ def test_only_a_few_delayed_sqs_requests_are_throttled_each_second(cluster: Fron
 
 
 def test_amqp_transaction_over_the_memory_limit_fails_without_blocking_others(cluster: FrontEndCluster) -> None:
-    budget = cluster.sim.assemblies[0].local_partitions.budget
+    budget = cluster.sim.node_cores[0].local_partitions.budget
     budget.limit = budget.capacity = 16 * MB
     body = bytes(100_000)
 
@@ -159,7 +159,7 @@ def test_amqp_transaction_over_the_memory_limit_fails_without_blocking_others(cl
 
 
 def test_blocked_amqp_publisher_stops_waiting_for_memory_when_it_is_closed(cluster: FrontEndCluster) -> None:
-    budget = cluster.sim.assemblies[0].local_partitions.budget
+    budget = cluster.sim.node_cores[0].local_partitions.budget
     budget.limit = budget.capacity = 16 * MB
 
     async def publish() -> None:
@@ -178,7 +178,7 @@ def test_blocked_amqp_publisher_stops_waiting_for_memory_when_it_is_closed(clust
 
 
 def test_only_large_sqs_requests_wait_for_memory(cluster: FrontEndCluster) -> None:
-    budget = cluster.sim.assemblies[0].local_partitions.budget
+    budget = cluster.sim.node_cores[0].local_partitions.budget
     budget.capacity = 16 * MB
 
     async def send() -> None:
@@ -189,9 +189,9 @@ def test_only_large_sqs_requests_wait_for_memory(cluster: FrontEndCluster) -> No
             await sqs.send("jobs", "small")
             await asyncio.sleep(2 * BODY_S)
             assert not large.done()
-            budget.give(16 * MB, Purpose.PUBLISHES)
+            budget.release(16 * MB, Purpose.PUBLISHES)
             await large
             assert await sqs.counts("jobs") == (2, 0, 0)
 
     cluster.run(send())
-    assert not budget.used
+    assert not budget.used_bytes

@@ -36,15 +36,15 @@ def fill(budget: MemoryBudget, user: str) -> list[Reservation]:
 def test_each_user_may_reserve_only_half_of_the_remaining_memory() -> None:
     budget = unlimited()
     assert [len(fill(budget, user)) for user in ("ann", "bob", "eve")] == [128, 64, 32]
-    assert budget.used == budget.by_purpose[Purpose.RESPONSES] == 224 * MB
+    assert budget.used_bytes == budget.by_purpose[Purpose.RESPONSES] == 224 * MB
 
 
 def test_memory_budget_reduces_the_fetch_size_only_for_a_user_who_used_up_their_memory_share() -> None:
     budget = unlimited()
-    assert reservation(budget, "ann").affordable(8 * MB) == 8 * MB
+    assert reservation(budget, "ann").affordable_bytes(8 * MB) == 8 * MB
     fill(budget, "ann")
-    assert 0 < reservation(budget, "ann").affordable(8 * MB) <= SMALL_BYTES
-    assert reservation(budget, "bob").affordable(8 * MB) == 8 * MB
+    assert 0 < reservation(budget, "ann").affordable_bytes(8 * MB) <= SMALL_BYTES
+    assert reservation(budget, "bob").affordable_bytes(8 * MB) == 8 * MB
 
 
 def test_memory_budget_without_a_configured_limit_delays_requests_but_rejects_none() -> None:
@@ -87,7 +87,7 @@ async def test_memory_reservations_are_served_in_order_and_cancelled_ones_skippe
         one.release()
     await asyncio.wait(tasks)
     assert served == [0, 2, 3, 4]
-    assert (budget.used, budget.held_bytes()) == (0, {})
+    assert (budget.used_bytes, budget.held_bytes()) == (0, {})
 
 
 async def test_task_must_not_wait_for_memory_of_a_purpose_that_it_holds() -> None:
@@ -126,9 +126,9 @@ def test_caches_shrink_only_while_memory_is_low() -> None:
     cache = Cache()
     resident = iter([200 * MB, 450 * MB])
     watch = MemoryWatch(unlimited(), lambda: next(resident), lambda: None, [cache])
-    watch.look()
+    watch.measure()
     assert cache.total == 100 * MB
-    watch.look()
+    watch.measure()
     assert cache.total == 16 * MB
 
 
@@ -151,7 +151,7 @@ def test_memory_capacity_is_the_lowest_cgroup_limit(tmp_path: Path, cgroup: str,
 
 def test_user_holding_no_memory_can_still_reserve_a_little_when_others_exhausted_the_budget() -> None:
     budget = unlimited()
-    reservation(budget, "ann").resize(budget.allowed)
+    reservation(budget, "ann").resize(budget.allowed_bytes)
     assert not reservation(budget, "ann").fits(MB)
     assert len(fill(budget, "bob")) == 2
     assert sum(len(fill(budget, f"user-{number}")) for number in range(20)) == 14, "the reserve is bounded too"

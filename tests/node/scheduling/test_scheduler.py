@@ -161,7 +161,7 @@ def test_stream_of_new_connections_does_not_starve_an_old_one():
             for _ in range(4):
                 queue.add("ann", new, "new")
         lane, name = queue.take()
-        queue.served(lane, CREDIT_S / 5)
+        queue.charge_step(lane, CREDIT_S / 5)
         served[name] += 1
     assert served["old"] >= served.total() / 4
 
@@ -174,7 +174,7 @@ def test_wave_of_connections_with_credit_holds_up_one_without_for_a_bounded_time
 
     def serve():
         lane, name = queue.take()
-        queue.served(lane, STEP_S)
+        queue.charge_step(lane, STEP_S)
         return name
 
     for _ in range(200 + is_still_busy):

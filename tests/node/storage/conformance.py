@@ -363,18 +363,18 @@ class StoreConformance:
 
     def test_store_reads_records_kept_past_retention_by_key_range_and_by_key(self, store: Store) -> None:
         store.write([held((b"b", b"1"), (b"a", b""), (b"b\0", b"2"), (b"c", b"3"), (b"gone", b"4"), (b"gone", None))])
-        assert list(store.held(GENERATION, b"a", b"c")) == [(b"a", b""), (b"b", b"1"), (b"b\0", b"2")]
-        assert list(store.held(GENERATION, b"b\0", b"\xff")) == [(b"b\0", b"2"), (b"c", b"3")]
-        assert list(store.held(GENERATION, b"d", b"d")) == []
-        assert store.held_values(GENERATION, [b"c", b"gone", b"a", b"c"]) == [b"3", None, b"", b"3"]
-        assert store.held_values(GENERATION, []) == []
+        assert list(store.scan_compacted(GENERATION, b"a", b"c")) == [(b"a", b""), (b"b", b"1"), (b"b\0", b"2")]
+        assert list(store.scan_compacted(GENERATION, b"b\0", b"\xff")) == [(b"b\0", b"2"), (b"c", b"3")]
+        assert list(store.scan_compacted(GENERATION, b"d", b"d")) == []
+        assert store.compacted_values(GENERATION, [b"c", b"gone", b"a", b"c"]) == [b"3", None, b"", b"3"]
+        assert store.compacted_values(GENERATION, []) == []
 
     def test_scan_of_records_kept_past_retention_does_not_see_later_writes(self, store: Store) -> None:
         store.write([held((b"a", b"1"), (b"b", b"2"))])
-        found = store.held(GENERATION, b"a", b"c")
+        found = store.scan_compacted(GENERATION, b"a", b"c")
         store.write([held((b"a", b"3"), (b"b", None), (b"bb", b"4"))])
         assert list(found) == [(b"a", b"1"), (b"b", b"2")]
-        assert list(store.held(GENERATION, b"a", b"c")) == [(b"a", b"3"), (b"bb", b"4")]
+        assert list(store.scan_compacted(GENERATION, b"a", b"c")) == [(b"a", b"3"), (b"bb", b"4")]
 
     def test_records_kept_past_retention_survive_a_log_trim_and_are_deleted_with_the_replica(
         self, harness: Harness
@@ -385,10 +385,10 @@ class StoreConformance:
         store.write([log.trimmed(9)])
         store.sync()
         store = harness.kill()
-        assert store.held_values(GENERATION, [b"k"]) == [b"v"]
+        assert store.compacted_values(GENERATION, [b"k"]) == [b"v"]
         store.write([drop(), put_row(), held((b"n", b"w"))])
-        assert list(store.held(GENERATION, b"", b"\xff")) == [(b"n", b"w")]
-        assert store.held_values(Generation(8), [b"k"]) == [b"other"]
+        assert list(store.scan_compacted(GENERATION, b"", b"\xff")) == [(b"n", b"w")]
+        assert store.compacted_values(Generation(8), [b"k"]) == [b"other"]
 
     # -- node rows -------------------------------------------------------------------------------------------------
 
@@ -501,8 +501,8 @@ class StoreConformance:
             lambda: store.read_entries(GENERATION, LogIndex(1), LogIndex(1), 1),
             lambda: store.read_batches(GENERATION, Offset(0), Offset(1), 1),
             lambda: list(store.state(GENERATION, StateKind.APPLIED)),
-            lambda: list(store.held(GENERATION, b"a", b"b")),
-            lambda: store.held_values(GENERATION, [b"a"]),
+            lambda: list(store.scan_compacted(GENERATION, b"a", b"b")),
+            lambda: store.compacted_values(GENERATION, [b"a"]),
         ]
         for call in calls:
             with pytest.raises(StorageError):
@@ -522,7 +522,7 @@ class StoreConformance:
         harness.store.write([put_row(term=3), put_row(group=8, generation=9, term=5)])
         harness.store.sync()
         store = harness.restart()
-        store.suspect_all(Term(40), BootCount(70), [PutNode("why", b"an older copy")])
+        store.mark_all_suspect(Term(40), BootCount(70), [PutNode("why", b"an older copy")])
         store = harness.kill()
         assert [(found.suspect, found.hard_state) for found in store.replicas()] == [(True, HardState(Term(41)))] * 2
         assert store.identity.boot_count == 71

@@ -36,7 +36,9 @@ def test_scan_finds_every_live_row_between_runs_of_deleted_rows(
     store.write([held(*((key, key) for key in live + deleted))])
     store.write([held(*((key, None) for key in deleted))])
     for begin, end in ((b"", b"\xff"), (RECORD, KEY), sorted(rng.sample(live + deleted, 2))):
-        assert list(store.held(GENERATION, begin, end)) == [(key, key) for key in sorted(live) if begin <= key < end]
+        assert list(store.scan_compacted(GENERATION, begin, end)) == [
+            (key, key) for key in sorted(live) if begin <= key < end
+        ]
 
 
 def test_scan_skips_a_long_run_of_deleted_rows_in_bounded_steps(
@@ -53,5 +55,5 @@ def test_scan_skips_a_long_run_of_deleted_rows_in_bounded_steps(
         return step(cursor)
 
     monkeypatch.setattr(Cursor, "next", counted)
-    assert next(store.held(GENERATION, RECORD, KEY)) == (record_key(count), b"new")
+    assert next(store.scan_compacted(GENERATION, RECORD, KEY)) == (record_key(count), b"new")
     assert 5 <= len(steps) <= 40

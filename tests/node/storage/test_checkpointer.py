@@ -106,7 +106,7 @@ def old_node(path):
     for _ in range(4):
         node.append(9, 2_000)
         node.fill([1, 2, 3], 120)
-    node.checkpointer.give_back()
+    node.checkpointer.free_memory()
     assert node.size("*.blob") > 20 * MB
     yield node
     node.store.close()
@@ -114,7 +114,7 @@ def old_node(path):
 
 def test_checkpoint_moves_payloads_to_segments_without_flushing_them_to_rocksdb(node):
     node.fill([1, 2, 3], 400)
-    node.checkpointer.give_back()
+    node.checkpointer.free_memory()
     assert 400 * 50_000 < node.size("*.seg") < 400 * 50_000 * 1.02
     assert node.size("*.blob") == 0
     flushed = [line for line in (node.path / "db" / "LOG").read_text().splitlines() if "table_file_creation" in line]
@@ -126,7 +126,7 @@ def test_checkpoint_moves_payloads_to_segments_without_flushing_them_to_rocksdb(
 def test_idle_segment_files_are_closed_although_nothing_is_written(node, monkeypatch):
     monkeypatch.setattr(module, "CLOSE_IDLE_EVERY_S", 0)
     node.fill([1, 2, 3], 30)
-    node.checkpointer.give_back()
+    node.checkpointer.free_memory()
     node.expect_whole()
     for are_open in (True, False):
         node.checkpointer.work()
@@ -143,7 +143,7 @@ def test_only_busy_logs_get_segment_files_and_trimming_them_frees_their_disk_spa
     for generation in range(10, 110):
         node.append(generation, 2_000)
         node.fill([1], 3)
-    node.checkpointer.give_back()
+    node.checkpointer.free_memory()
     assert {file.name.split("-")[0] for file in node.path.rglob("*.seg")} == {"1"}
     log = node.logs.pop(1)
     node.store.write([replace(log.trimmed(280), generation=1)])
@@ -276,7 +276,7 @@ def test_rocksdb_compacts_many_small_logs_only_after_most_of_them_are_trimmed(no
     for generation in range(1, 301):
         node.append(generation, 15_000)
     node.checkpointer.work()
-    node.checkpointer.give_back()
+    node.checkpointer.free_memory()
     node.store.write([drop(1, 1)])
     with monkeypatch.context() as patch:
         patch.setattr(node.store.database, "compact_logs", lambda _: pytest.fail("most tails are still there"))

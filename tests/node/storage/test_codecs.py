@@ -63,7 +63,7 @@ def test_storage_keys_sort_by_replica_storage_id_and_then_by_number(
     a: Generation, x: int, b: Generation, y: int
 ) -> None:
     assert (keys.pair_key(a, x) < keys.pair_key(b, y)) == ((a, x) < (b, y))
-    assert keys.pair_number(keys.pair_key(a, x), a) == x
+    assert keys.decode_key_number(keys.pair_key(a, x), a) == x
 
 
 @given(GENERATIONS, GENERATIONS, st.integers(0, 2**64 - 1))
@@ -89,20 +89,20 @@ def test_key_range_of_one_kind_of_state_machine_row_contains_only_rows_of_that_k
 @given(U63)
 def test_raft_group_id_storage_keys_and_stored_integers_decode_to_what_was_encoded(number: int) -> None:
     assert keys.key_group(keys.group_key(GroupId(number))) == number
-    assert keys.value_number(keys.number_value(number)) == number
+    assert keys.decode_number(keys.encode_number(number)) == number
 
 
 @pytest.mark.parametrize("key", [b"", b"\0" * 15, b"\0" * 17])
 def test_storage_key_of_the_wrong_length_is_rejected(key: bytes) -> None:
     with pytest.raises(StorageError):
-        keys.pair_number(key, Generation(0))
+        keys.decode_key_number(key, Generation(0))
     with pytest.raises(StorageError):
-        keys.value_number(key)
+        keys.decode_number(key)
 
 
 def test_decoding_a_key_with_another_replicas_storage_id_raises_storage_error() -> None:
     with pytest.raises(StorageError, match="a scan of generation 3 returned a key of generation 4"):
-        keys.pair_number(keys.pair_key(Generation(4), 1), Generation(3))
+        keys.decode_key_number(keys.pair_key(Generation(4), 1), Generation(3))
     with pytest.raises(StorageError, match=r"a scan of generation 3, kind .* returned the out-of-range key"):
         keys.state_suffix(keys.state_key(Generation(4), StateKind.APPLIED, b""), Generation(3), StateKind.APPLIED)
 

@@ -133,8 +133,8 @@ class Equivalence(RuleBasedStateMachine):
             self.same(lambda store, g=generation: store.read_batches(g, Offset(0), Offset(1 << 40), EVERYTHING))
             for kind in StateKind:
                 self.same(lambda store, g=generation, k=kind: list(store.state(g, k)))
-            self.same(lambda store, g=generation: list(store.held(g, b"", b"\xff\xff\xff")))
-            self.same(lambda store, g=generation: store.held_values(g, [b"", b"\0", b"\xff"]))
+            self.same(lambda store, g=generation: list(store.scan_compacted(g, b"", b"\xff\xff\xff")))
+            self.same(lambda store, g=generation: store.compacted_values(g, [b"", b"\0", b"\xff"]))
         assert self.rocks.identity.boot_count == self.memory.identity.boot_count
         assert self.rocks.identity.suspect is self.memory.identity.suspect is False
 

@@ -15,10 +15,10 @@ from raftmq.node.storage.file_descriptors import (
     BESIDE,
     CLIENTS_MIN,
     ITSELF,
-    for_clients,
-    for_peers,
-    for_segments,
-    for_store,
+    client_limit,
+    peer_limit,
+    segment_limit,
+    store_limit,
 )
 from raftmq.node.storage.keys import Family
 from raftmq.node.storage.rocksdb_options import Tuning
@@ -33,9 +33,9 @@ FILES = 150
 @pytest.mark.parametrize("limit", [256, 1_024, 65_536, 1 << 20])
 @pytest.mark.parametrize("peers", [0, 2, 4])
 def test_file_descriptor_budgets_fit_within_the_limit(limit: int, peers: int) -> None:
-    clients = for_clients(limit, peers)
+    clients = client_limit(limit, peers)
     assert clients >= CLIENTS_MIN
-    assert clients + for_store(limit) + for_segments(limit) + BESIDE + ITSELF + for_peers(peers) <= limit
+    assert clients + store_limit(limit) + segment_limit(limit) + BESIDE + ITSELF + peer_limit(peers) <= limit
     assert clients > limit // 2 or limit < 1_024
 
 
@@ -63,5 +63,5 @@ def test_open_file_count_does_not_grow_with_the_data(tmp_path: Path, monkeypatch
         store._database.flush(Family.PAYLOAD)
     assert len(list(tmp_path.rglob("*.blob"))) == FILES
     assert len(store.read_entries(GENERATION, LogIndex(1), LogIndex(FILES), EVERYTHING)) == FILES
-    assert len(os.listdir("/proc/self/fd")) - before <= for_store(200) + BESIDE
+    assert len(os.listdir("/proc/self/fd")) - before <= store_limit(200) + BESIDE
     store.close()

@@ -12,7 +12,7 @@ import pytest
 
 from raftmq.common.ids import BootCount, GroupId, StoreId, Term
 from raftmq.node.io_interfaces import LostTail, PutReplica, ReplicaRow, StorageRefused
-from raftmq.node.storage.lost_write_detection import UNKNOWN_GROUP, loss, next_boot, suspect
+from raftmq.node.storage.lost_write_detection import UNKNOWN_GROUP, detect_loss, mark_suspect, next_boot
 from raftmq.node.storage.rocksdb_options import Tuning
 from raftmq.node.storage.rocksdb_store import RocksStore
 from raftmq.node.storage.sync_checkpoint import Marker, MarkerRecord, read_marker
@@ -78,18 +78,18 @@ def test_lost_writes_are_detected_if_the_database_is_older_than_its_sync_checkpo
     boot: int, sequence: int, lost: bool
 ) -> None:
     mark = MarkerRecord(BootCount(3), 100, Term(1), 0)
-    assert (loss(mark, BootCount(boot), sequence) is not None) is lost
+    assert (detect_loss(mark, BootCount(boot), sequence) is not None) is lost
 
 
 def test_disk_that_lost_writes_raises_its_replicas_raft_term_above_every_recorded_term() -> None:
     rows = [row(group=2, generation=1, term=4)]
     mark = MarkerRecord(BootCount(1), 9, Term(7), 12)
     before = LostTail(GroupId(30), Term(20))
-    assert suspect(rows, None, None).lost == LostTail(UNKNOWN_GROUP, Term(5))
-    assert suspect(rows, mark, None).lost == LostTail(GroupId(11), Term(8))
-    assert suspect(rows, mark, before).lost == LostTail(GroupId(30), Term(21))
-    assert suspect([], mark, None).lost == LostTail(GroupId(11), Term(8))
-    assert_suspect(list(suspect(rows, mark, before).rows), 21)
+    assert mark_suspect(rows, None, None).lost == LostTail(UNKNOWN_GROUP, Term(5))
+    assert mark_suspect(rows, mark, None).lost == LostTail(GroupId(11), Term(8))
+    assert mark_suspect(rows, mark, before).lost == LostTail(GroupId(30), Term(21))
+    assert mark_suspect([], mark, None).lost == LostTail(GroupId(11), Term(8))
+    assert_suspect(list(mark_suspect(rows, mark, before).rows), 21)
 
 
 def test_node_boot_count_is_one_above_the_higher_of_those_in_the_database_and_the_sync_checkpoint() -> None:

@@ -237,7 +237,7 @@ def test_simulated_disk_detects_lost_writes_only_if_its_durable_sync_checkpoint_
         for number in range(5):
             store.write([PutNode(f"row {number}", b"x")])
             store.sync()
-        assert store.unmarked == 1, "the last sync's marker becomes durable with the next"
-        assert store.losable >= 5
-        store.crash(lose_synced=store.unmarked + lost_behind)
+        assert store.batches_after_checkpoint == 1, "the last sync's marker becomes durable with the next"
+        assert store.max_losable_batches >= 5
+        store.crash(lose_synced=store.batches_after_checkpoint + lost_behind)
         assert store.reopen().identity.suspect is bool(lost_behind)

@@ -139,7 +139,7 @@ def test_loading_a_large_state_leaves_nothing_in_the_block_cache(tmp_path: Path)
     try:
         rows = [PutState(GENERATION, kind, b"%08d" % number, bytes(1_000)) for number in range(4_000)]
         store.write([put_row(GROUP, GENERATION), *rows])
-        store.give_back()
+        store.free_memory()
         before = store.memory_bytes
         assert sum(1 for _ in store.state(GENERATION, kind)) == len(rows)
         assert store.memory_bytes - before < 100_000
@@ -156,7 +156,7 @@ def test_releasing_store_memory_clears_memtables_and_the_block_cache(tmp_path: P
         store.write([put_row(GROUP, GENERATION), put(log.entries)])
         for _ in range(3):
             assert store.memory_bytes > 4_000_000
-            store.give_back()
+            store.free_memory()
             assert store.memory_bytes < SIZE
             assert store.read_entries(GENERATION, LogIndex(1), LogIndex(4_000), EVERYTHING) == log.entries
     finally:

@@ -147,9 +147,9 @@ def test_running_out_of_file_descriptors_is_not_mistaken_for_a_missing_sync_chec
 
 
 def test_rocksdb_memtables_and_wal_are_scaled_down_for_a_small_disk() -> None:
-    small = Tuning.of(400 * MIB)
+    small = Tuning.for_capacity(400 * MIB)
     most = 2 * small.data_memtables * small.data_memtable + small.wal_total
     assert most < 100 * MIB
     assert small.compaction_bytes < 10 * MIB
-    assert Tuning.of(4096 * MIB) == Tuning(table_file=8 * MIB)
-    assert Tuning.of(32_768 * MIB) == Tuning.of(1 << 50) == Tuning()
+    assert Tuning.for_capacity(4096 * MIB) == Tuning(table_file=8 * MIB)
+    assert Tuning.for_capacity(32_768 * MIB) == Tuning.for_capacity(1 << 50) == Tuning()

@@ -21,7 +21,7 @@ from tests.node.storage.conformance import read_all
 
 pytestmark = pytest.mark.extended
 
-TUNING = Tuning.of(128 * MIB)
+TUNING = Tuning.for_capacity(128 * MIB)
 LOG = mixed_log(4)
 
 

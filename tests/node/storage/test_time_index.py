@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from raftmq.node.storage.keys import Family, generation_range, pair_key, pair_number, value_number
+from raftmq.node.storage.keys import Family, decode_key_number, decode_number, generation_range, pair_key
 from raftmq.node.storage.rocksdb_store import RocksStore
 from tests.node.storage.build import GENERATION, NODE, LogBuilder, drop, put
 from tests.support.storage.rocks_store import abandon
@@ -16,7 +16,7 @@ pytestmark = pytest.mark.extended
 
 def rows(store: RocksStore) -> list[tuple[int, int]]:
     with store._database.scan(Family.TIMES, *generation_range(GENERATION)) as cursor:
-        return [(pair_number(key, GENERATION), value_number(value)) for key, value in cursor]
+        return [(decode_key_number(key, GENERATION), decode_number(value)) for key, value in cursor]
 
 
 def expected(log: LogBuilder) -> list[tuple[int, int]]:

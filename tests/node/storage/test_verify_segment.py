@@ -56,9 +56,9 @@ def test_verify_passes_an_intact_compacted_segment(disk: Path) -> None:
 
 def test_verify_reports_each_kind_of_compacted_segment_damage(disk: Path) -> None:
     store = RocksStore(disk, node=NODE)
-    records = list(store.held(GENERATION, RECORD, KEY))
-    keys = list(store.held(GENERATION, KEY, b"\3"))
-    (row,) = store.held_values(GENERATION, [ROW])
+    records = list(store.scan_compacted(GENERATION, RECORD, KEY))
+    keys = list(store.scan_compacted(GENERATION, KEY, b"\3"))
+    (row,) = store.compacted_values(GENERATION, [ROW])
     store.close()
     assert row is not None
     cases = {
@@ -74,7 +74,7 @@ def test_verify_reports_each_kind_of_compacted_segment_damage(disk: Path) -> Non
     }
     for words, changes in cases.items():
         store = RocksStore(disk, node=NODE)
-        before = store.held_values(GENERATION, [key for key, _ in changes])
+        before = store.compacted_values(GENERATION, [key for key, _ in changes])
         store.write([PutHeld(GENERATION, tuple(changes))])
         store.close()
         assert any(words in error for error in errors(disk)), (words, errors(disk))

@@ -63,12 +63,12 @@ def run(controller: Controller, seconds: float, sizes: Iterator[int]) -> int:
         if wait := pace.wait_s():
             controller.now += wait
         elif controller.takes(size):
-            pace.taken(size)
+            pace.note_accepted(size)
             controller.now += 0.0001
             size = next(sizes)
         else:
             refused += 1
-            pace.refused(size)
+            pace.note_rejected(size)
     return refused
 
 
@@ -92,8 +92,8 @@ def test_writer_paced_under_rocksdb_throttling_reaches_80_percent_of_the_allowed
 def test_write_pacer_follows_a_lower_rate_and_stops_when_throttling_ends() -> None:
     controller = Controller()
     pace = Pace(lambda: controller.rate, lambda: controller.now)
-    pace.taken(SIZE)
-    pace.refused(SIZE)
+    pace.note_accepted(SIZE)
+    pace.note_rejected(SIZE)
     at_first = pace.wait_s()
     controller.rate //= 2
     assert pace.wait_s() > 1.9 * at_first

@@ -122,7 +122,7 @@ def test_tiered_storage_cleanup_skips_an_undeletable_object_and_retries_with_bac
     assert one.segments == {locked}
     pauses = [(later - earlier) / SWEEP_S for earlier, later in pairwise(tried[:6])]
     assert pauses == pytest.approx([1 / 8, 1 / 4, 1 / 2, 1, 1], abs=0.05)
-    assert one.cluster.assemblies[0].tiering.sweeper.failures >= 5
+    assert one.cluster.node_cores[0].tiering.sweeper.failures >= 5
     monkeypatch.setattr(one.store, "delete", delete)
     one.until(lambda: not one.segments, 2 * SWEEP_S)
 
@@ -130,7 +130,7 @@ def test_tiered_storage_cleanup_skips_an_undeletable_object_and_retries_with_bac
 def test_tiered_storage_deletes_no_objects_while_a_cloned_node_also_claims_the_bucket(
     one: TieredCluster,
 ) -> None:
-    before, (core,) = fill(one), one.cluster.assemblies
+    before, (core,) = fill(one), one.cluster.node_cores
     (claim,) = layout.claims_in(one.store.objects)
     one.store.objects[layout.claim_key(one.client.cluster_id, claim._replace(boot_count=9))] = b""
     one.do(one.client.admin.delete_topic("t"))
@@ -158,7 +158,7 @@ def test_tiered_object_deletion_stops_after_forced_quorum_recovery_until_an_oper
     three.store.faults = faults
     three.store.timeout_s = 15
     plan, _ = three.cluster.finish(survivor.process, recovery.plan())
-    three.cluster.finish(survivor.process, recovery.carry_out(plan.id))
+    three.cluster.finish(survivor.process, recovery.execute_plan(plan.id))
     assert (layout.conflict_key(cluster_id) in three.store.objects) == (faults == StoreFaults())
     three.store.faults, three.store.objects[of_the_majority] = StoreFaults(), b""
     three.until(lambda: layout.conflict_key(cluster_id) in three.store.objects)

@@ -30,7 +30,7 @@ def test_partly_deleted_segment_stays_on_local_disk_if_its_tiered_object_is_miss
     one: TieredCluster, monkeypatch
 ) -> None:
     with monkeypatch.context() as patch:
-        patch.setattr("raftmq.node.tiering.uploader.Uploader._evictable", lambda *_: [])
+        patch.setattr("raftmq.node.tiering.uploader.Uploader._evictable_segments", lambda *_: [])
         one.create()
         one.write()
         one.until(lambda: len(one.listed) > 2)
@@ -50,7 +50,7 @@ def test_object_that_was_damaged_after_its_upload_is_stored_again_before_its_rec
     one: TieredCluster, monkeypatch
 ) -> None:
     with monkeypatch.context() as patch:
-        patch.setattr("raftmq.node.tiering.uploader.Uploader._evictable", lambda *_: [])
+        patch.setattr("raftmq.node.tiering.uploader.Uploader._evictable_segments", lambda *_: [])
         one.create()
         one.write()
         one.until(lambda: len(one.listed) > 2)

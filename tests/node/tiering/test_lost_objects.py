@@ -10,7 +10,7 @@ import pytest
 
 from raftmq.core.records.manifest import RemoteSegment
 from raftmq.node.backup.backup_reader import check, open_backup
-from raftmq.node.backup.bucket.continuous import ContinuousBackup, Taken
+from raftmq.node.backup.bucket.continuous import ContinuousBackup, NewRestorePoint
 from raftmq.node.backup.committed_records import committed_records
 from raftmq.node.backup.job import BackupJob
 from raftmq.node.backup.tier_repair import repair
@@ -43,12 +43,12 @@ def lose(one: TieredCluster, number: int = 2) -> tuple[RemoteSegment, dict[str, 
 
 
 def lost_offsets(one: TieredCluster) -> list[range]:
-    return one.cluster.assemblies[0].tiering.bucket.lost_offsets(one.group, 0)
+    return one.cluster.node_cores[0].tiering.bucket.lost_offsets(one.group, 0)
 
 
-def take(one: TieredCluster, bucket: Bucket, backup: ContinuousBackup) -> Taken:
+def take(one: TieredCluster, bucket: Bucket, backup: ContinuousBackup) -> NewRestorePoint:
     bucket.now_ms += MINUTE_MS
-    return one.do(backup.take())
+    return one.do(backup.take_restore_point())
 
 
 def test_tiered_storage_scan_reports_a_missing_objects_offsets_as_lost_until_it_reappears(
@@ -172,7 +172,7 @@ def test_full_backup_downloads_each_tiered_object_once(three: TieredCluster, tmp
     three.write()
     three.until_evicted()
     three.do(BackupJob(three.client.backups, tmp_path, lambda: 1).run("sim", three.client.cluster_id))
-    assert 0 < sum(core.tiering.bucket.read_bytes for core in three.cluster.assemblies) <= three.leader.remote_bytes
+    assert 0 < sum(core.tiering.bucket.read_bytes for core in three.cluster.node_cores) <= three.leader.remote_bytes
 
 
 def test_transaction_committed_during_a_backup_is_restored_even_if_a_tiered_object_is_missing(

@@ -95,7 +95,7 @@ def test_message_requeued_because_its_tiered_storage_download_is_slow_uses_up_no
 def test_age_of_a_tiered_message_is_known_while_the_object_store_hangs(one: TieredCluster) -> None:
     cold_queue(one, *KINDS["plain"])
     one.store.faults = StoreFaults(hangs=1.0)
-    (node,), segment = one.cluster.nodes.values(), one.leader.manifest.holding(15)
+    (node,), segment = one.cluster.nodes.values(), one.leader.manifest.segment_containing(15)
     ages = QueueAges(node.core.replicas, node.core.local_partitions)
     key = (1, one.group)
     backlog = SimpleNamespace(oldest=15, unread_from=15, due_ms=0)
@@ -121,7 +121,7 @@ def test_tiered_read_ahead_for_a_slow_worker_is_not_downloaded_again(start, monk
     one.do(one.client.queues.set_group("t", "q", QueueSettings(lease_ms=600_000)))
     received = one.do(one.client.queues.receive("t", "q", wait_ms=3_000))
     one.wait(10)
-    bucket = one.cluster.assemblies[0].tiering.bucket
+    bucket = one.cluster.node_cores[0].tiering.bucket
     downloaded = bucket.read_bytes
     received += one.do(one.client.queues.receive("t", "q", 100, wait_ms=3_000))
     assert [message.value for message in received] == VALUES

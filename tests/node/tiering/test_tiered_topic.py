@@ -22,14 +22,14 @@ pytestmark = pytest.mark.extended
 @pytest.mark.parametrize("fault_rate", [0, 0.1])
 def test_evicted_records_are_read_from_the_bucket_after_a_restart(three: TieredCluster, fault_rate: float) -> None:
     three.create()
-    three.store.faults = StoreFaults.all_at(fault_rate)
+    three.store.faults = StoreFaults.with_rate(fault_rate)
     three.write()
     three.until_evicted()
     sizes = [replica.extents.record_bytes for replica in three.replicas]
     three.restart()
     assert [replica.extents.record_bytes for replica in three.replicas] == sizes
     assert three.read() == VALUES
-    assert not any(core.events.elections.started_over for core in three.cluster.assemblies)
+    assert not any(core.events.elections.started_over for core in three.cluster.node_cores)
     size = three.do(three.client.monitoring.topic_size("t"))
     assert size.remote_bytes == sum(len(data) for key, data in three.store.objects.items() if key[-37:] in three.listed)
     assert 0 < size.local_bytes < sizes[0]
@@ -78,7 +78,7 @@ def test_an_upload_that_cannot_read_the_disk_is_logged_and_counted(one: TieredCl
         raise DataLoss("the log is damaged")
 
     one.create()
-    (core,), log = one.cluster.assemblies, CapturingLogger()
+    (core,), log = one.cluster.node_cores, CapturingLogger()
     with monkeypatch.context() as patch:
         patch.setattr("raftmq.node.tiering.uploader._log", log)
         patch.setattr(core.tiering.uploader, "_read", fail)
@@ -93,7 +93,7 @@ def test_consumer_waits_at_a_missing_or_corrupt_object_and_skips_nothing(one: Ti
     one.create()
     one.write()
     one.until_evicted()
-    (core,), key = one.cluster.assemblies, next(key for key in one.store.objects if key.endswith(sorted(one.listed)[2]))
+    (core,), key = one.cluster.node_cores, next(key for key in one.store.objects if key.endswith(sorted(one.listed)[2]))
     one.cluster.checker.mute()
     intact = one.store.objects.pop(key)
     if cause == "damaged":
@@ -154,11 +154,15 @@ def test_snapshot_install_and_restart_decode_only_part_of_a_large_tier_manifest_
 
     monkeypatch.setattr(RemoteSegment, "decode", lambda row: decoded.append(row) or decode(row))
     monkeypatch.setattr("raftmq.node.replica.log.PREPENDED_MAX", 4, raising=False)
-    for owner, name in ((IncomingSnapshot, "_finish"), (Replica, "switched"), (Replica, "_add_offloaded_extents")):
+    for owner, name in (
+        (IncomingSnapshot, "_finish"),
+        (Replica, "on_snapshot_installed"),
+        (Replica, "_add_offloaded_extents"),
+    ):
         count_rows(owner, name)
     node.boot()
-    three.until(lambda: steps["switched"])
-    assert max(steps["_finish"] + steps["switched"]) <= 5 < len(three.listed) // 4
+    three.until(lambda: steps["on_snapshot_installed"])
+    assert max(steps["_finish"] + steps["on_snapshot_installed"]) <= 5 < len(three.listed) // 4
     three.wait(15)
     sizes = [replica.extents.record_bytes for replica in three.replicas]
     assert sizes == sizes[:1] * 3
@@ -190,7 +194,7 @@ def test_tiered_storage_serves_a_virtual_host_topic_on_multi_process_nodes_witho
     several.write(options=lambda _: {"partition": 0})
     several.until_evicted()
     assert several.read() == VALUES
-    assert not any(core.tiering.ownership.has_conflict for core in several.cluster.assemblies)
+    assert not any(core.tiering.ownership.has_conflict for core in several.cluster.node_cores)
 
 
 def test_open_transaction_is_not_tiered_and_an_aborted_one_stays_hidden(one: TieredCluster) -> None:
@@ -217,8 +221,8 @@ def test_a_search_by_time_finds_evicted_records(one: TieredCluster) -> None:
     one.create()
     one.write()
     one.until_evicted()
-    history = one.cluster.checker.histories.of(one.group)
-    times = [history.holding(offset).wall_ms for offset in range(len(VALUES))]
+    history = one.cluster.checker.histories.for_group(one.group)
+    times = [history.entry_containing(offset).wall_ms for offset in range(len(VALUES))]
     one.delete_records(10)
     for wall_ms in (1, times[3], times[14], times[15] + 1, times[-1]):
         (found,) = one.do(
@@ -296,5 +300,5 @@ def test_no_segment_is_recorded_as_tiered_if_the_replicas_use_different_object_s
     three.create()
     three.write()
     three.wait(5)
-    assert any(core.tiering.uploader.failures for core in three.cluster.assemblies)
+    assert any(core.tiering.uploader.failures for core in three.cluster.node_cores)
     assert not three.listed

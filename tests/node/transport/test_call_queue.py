@@ -55,7 +55,7 @@ class Calls:
         self.ends.set()
         await self.settle()
         await asyncio.wait(self.tasks)
-        assert (self.slots.waiting, self.queue._sources) == (0, {})
+        assert (self.slots.waiting_calls, self.queue._sources) == (0, {})
 
 
 async def test_node_with_few_calls_starts_them_at_once_up_to_the_limit_of_a_pass():
@@ -124,5 +124,5 @@ async def test_call_that_ends_before_its_first_turn_makes_room_for_one_other():
 async def test_call_without_room_to_wait_is_started_so_that_it_can_be_rejected():
     calls = Calls()
     calls.add(FLOOD, WAITING_FACTOR * LIMIT + 3)
-    assert (calls.slots.waiting, len(calls.started)) == (WAITING_FACTOR * LIMIT, 3)
+    assert (calls.slots.waiting_calls, len(calls.started)) == (WAITING_FACTOR * LIMIT, 3)
     await calls.finish()

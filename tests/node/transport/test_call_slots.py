@@ -63,7 +63,7 @@ async def test_grpc_calls_beyond_the_rejection_rate_wait_for_a_slot_while_anothe
     slots.release("quiet", "Produce")
     slots.release("flood", "Produce")
     await waiting
-    assert slots.used == LIMIT
+    assert slots.used_slots == LIMIT
 
 
 async def test_number_and_wait_of_grpc_calls_that_wait_for_a_slot_are_limited():
@@ -74,7 +74,7 @@ async def test_number_and_wait_of_grpc_calls_that_wait_for_a_slot_are_limited():
     assert not any(task.done() for task in waiting)
     clock.advance(WAIT_MAX_S + 1)
     assert {type(error) for error in await asyncio.gather(*waiting, return_exceptions=True)} == {Overloaded}
-    assert slots.used == LIMIT
+    assert slots.used_slots == LIMIT
 
 
 async def test_grpc_call_rejected_for_lack_of_memory_also_ends_a_waiting_call():
@@ -113,4 +113,4 @@ async def test_user_with_few_grpc_calls_makes_progress_while_another_holds_all_r
     (waiting,) = await start(slots.wait("quiet", "Produce"))
     slots.release("quiet", "Produce")
     await waiting
-    assert slots.used == LIMIT + 2
+    assert slots.used_slots == LIMIT + 2

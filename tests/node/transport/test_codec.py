@@ -32,7 +32,7 @@ from raftmq.node.io_interfaces import (
     NodeHeartbeatAck,
 )
 from raftmq.node.transport import codec
-from raftmq.node.transport.codec import TERM_MAX, Decoded, Lane, decode_frame, encode_frame, parse_frame
+from raftmq.node.transport.codec import TERM_MAX, DecodedFrame, Lane, decode_frame, encode_frame, parse_frame
 from tests.node.storage.build import sealed
 
 pytestmark = pytest.mark.extended
@@ -110,7 +110,7 @@ frames = st.builds(
 )
 
 
-def decoded(data: bytes) -> Decoded:
+def decoded(data: bytes) -> DecodedFrame:
     return decode_frame(parse_frame(data), PEER, ME)
 
 
@@ -124,7 +124,7 @@ def in_lane_order(frame: Frame) -> Frame:
 @settings(max_examples=150, deadline=None)
 def test_peer_frame_round_trips_through_the_codec(frame: Frame) -> None:
     pieces = encode_frame(frame)
-    assert decoded(b"".join(piece.data for piece in pieces)) == Decoded(in_lane_order(frame))
+    assert decoded(b"".join(piece.data for piece in pieces)) == DecodedFrame(in_lane_order(frame))
 
 
 @given(appends(), groups)
@@ -169,7 +169,7 @@ def test_peer_messages_with_only_zero_fields_round_trip() -> None:
             GroupMessage(GroupId(0), AppendEntries(*zero, LogIndex(0), Term(0), (), LogIndex(0))),
         ),
     )
-    assert decoded(b"".join(piece.data for piece in encode_frame(frame))) == Decoded(frame)
+    assert decoded(b"".join(piece.data for piece in encode_frame(frame))) == DecodedFrame(frame)
 
 
 def test_peer_heartbeat_without_its_list_of_raft_groups_that_the_node_leads_round_trips() -> None:

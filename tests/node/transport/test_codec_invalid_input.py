@@ -14,7 +14,7 @@ from raftmq.core.raft.types import EntryKind
 from raftmq.core.records.log_entry import LogEntry
 from raftmq.internal.v1 import peer_pb2
 from raftmq.node.io_interfaces import Frame, GroupMessage
-from raftmq.node.transport.codec import TERM_MAX, Decoded, MalformedFrame, decode_frame, parse_frame
+from raftmq.node.transport.codec import TERM_MAX, DecodedFrame, MalformedFrame, decode_frame, parse_frame
 from tests.node.storage.build import sealed
 
 from .nodes import entry
@@ -39,7 +39,7 @@ def good() -> peer_pb2.RaftMessage:
     return wire
 
 
-def decode_beside_a_good_one(bad: peer_pb2.RaftMessage) -> Decoded:
+def decode_beside_a_good_one(bad: peer_pb2.RaftMessage) -> DecodedFrame:
     return decode_frame(peer_pb2.Frame(messages=[good(), bad, good()]), PEER, ME)
 
 
@@ -192,7 +192,7 @@ def test_random_bytes_decode_or_raise_malformed_frame(data: bytes) -> None:
         wire = parse_frame(data)
     except MalformedFrame:
         return
-    assert isinstance(decode_frame(wire, PEER, ME), Decoded)
+    assert isinstance(decode_frame(wire, PEER, ME), DecodedFrame)
 
 
 @given(st.data())

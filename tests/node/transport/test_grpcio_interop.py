@@ -48,7 +48,7 @@ async def pair(securities, monkeypatch):
         for name in ("PINGS", "BULK_PINGS"):
             monkeypatch.setattr(module, name, Pings(0.05, 1_000))
     one = await Node(1, security=securities[0]).start()
-    two = GrpcioServer(securities[1].listening(client_certificates=True))
+    two = GrpcioServer(securities[1].grpc_server_credentials(client_certificates=True))
     await two.server.start()
     one.transport.set_peers({TWO: ("127.0.0.1", two.port)})
     await one.recorder.until(lambda: len(one.recorder.ups) == len(Channel))

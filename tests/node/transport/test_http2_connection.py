@@ -22,7 +22,7 @@ from raftmq.node.transport.wire import headers
 from raftmq.node.transport.wire import http2_connection as http2
 from raftmq.node.transport.wire.http2_connection import CALL_WINDOW, NUMBER_MAX, PREFACE, Pings
 from raftmq.node.transport.wire.inbound import InboundCall, InboundConnection, Method, Request
-from raftmq.node.transport.wire.outbound import CallRefused, OutboundCall, OutboundConnection, ask
+from raftmq.node.transport.wire.outbound import CallRefused, OutboundCall, OutboundConnection, call_unary
 from tests.support.transport.wire import GREETING, REQUEST, Wire, dialled, echoing, framed, opening
 
 pytestmark = pytest.mark.extended
@@ -146,7 +146,7 @@ async def test_a_unary_call_takes_one_write_in_each_direction_if_the_window_allo
     server.connection.data_received(client.take())
     client.connection.frame_bytes = server.connection.frame_bytes = http2.FIRST_FRAME_BYTES
     client.writes = server.writes = 0
-    asking = asyncio.create_task(ask(client.connection, "/a/B", request))
+    asking = asyncio.create_task(call_unary(client.connection, "/a/B", request))
     while not asking.done():
         await asyncio.sleep(0)
         server.connection.data_received(client.take())
@@ -216,7 +216,7 @@ async def test_fuzzed_http2_input_at_worst_closes_the_connection():
 async def test_single_message_fast_path_matches_the_general_http2_parser(monkeypatch):
     """Each read is a frame or a part of one, often damaged, and arrives in any state of the connection and the call."""
     rng = random.Random(7)
-    short_cut = http2.Connection._read_lone_message
+    short_cut = http2.Http2Connection._read_lone_message
     taken = []
     messages = [framed(b""), framed(b"abc"), framed(bytes(40_000)), framed(b"abc")[:6], b"bc", framed(b"a") * 2]
     parts = [frames.DataFrame(number, data).serialize() for number in (1, 1, 3) for data in messages]
@@ -227,7 +227,7 @@ async def test_single_message_fast_path_matches_the_general_http2_parser(monkeyp
         return taken[-1]
 
     def outcome(reads, read_lone_message):
-        monkeypatch.setattr(http2.Connection, "_read_lone_message", read_lone_message)
+        monkeypatch.setattr(http2.Http2Connection, "_read_lone_message", read_lone_message)
         wire = echoing()
         for data in (GREETING + opening(1), *reads):
             wire.connection.data_received(data)
@@ -313,7 +313,7 @@ async def test_the_http_status_of_a_proxy_is_mapped_and_shown(http, code, body):
     with pytest.raises(RaftmqError, match=f"answered with HTTP status {http}") as raised:
         await call.answer()
     assert (raised.value.metadata["grpc_code"], raised.value.outcome) == (code, Outcome.UNKNOWN)
-    assert wire.connection.takes_calls
+    assert wire.connection.accepts_calls
 
 
 @pytest.mark.quick
@@ -370,7 +370,7 @@ async def test_connection_accepts_no_calls_after_the_last_http2_stream_id():
     wire = dialled()
     wire.connection.newest_call = NUMBER_MAX - 2
     last = OutboundCall(wire.connection, "/a/B")
-    assert (last.number, last.is_open, wire.connection.takes_calls) == (NUMBER_MAX, True, False)
+    assert (last.number, last.is_open, wire.connection.accepts_calls) == (NUMBER_MAX, True, False)
     last.cancel()
     assert wire.connection.reason
 
@@ -378,12 +378,12 @@ async def test_connection_accepts_no_calls_after_the_last_http2_stream_id():
 async def test_any_received_byte_resets_the_ping_timeout():
     wire = dialled()
     for _ in range(5):
-        wire.connection._take_turn()
-        wire.connection._take_turn()
+        wire.connection._on_ping_timer()
+        wire.connection._on_ping_timer()
         wire.connection.data_received(http2.window_update(0, 1))
     for _ in range(3):
         assert not wire.connection.reason
-        wire.connection._take_turn()
+        wire.connection._on_ping_timer()
     assert "a ping was not answered within" in wire.connection.reason
 
 
@@ -392,21 +392,21 @@ async def test_http2_connection_tolerates_more_missed_pings_under_overload_befor
     wire.connection._pings = Pings(every_s=1.0, misses=2, slack=lambda: 3.0)
     for _ in range(7):
         assert not wire.connection.reason
-        wire.connection._take_turn()
+        wire.connection._on_ping_timer()
     assert wire.connection.has_timed_out
 
 
 async def test_http2_connection_using_application_keepalives_times_out_if_it_gets_only_ping_acks():
     wire = dialled()
     sent = []
-    wire.connection._take_turn()  # This PING is still in flight when keepalives take over.
+    wire.connection._on_ping_timer()  # This PING is still in flight when keepalives take over.
     wire.connection.use_keepalive(lambda: sent.append("keepalive"))
-    wire.connection._take_turn()
-    wire.connection.keepalive_acked()
+    wire.connection._on_ping_timer()
+    wire.connection.on_keepalive_ack()
     for _ in range(3):
         assert not wire.connection.reason
         wire.connection.data_received(frames.PingFrame(0, flags=["ACK"]).serialize())
-        wire.connection._take_turn()
+        wire.connection._on_ping_timer()
     assert (len(sent), wire.connection.has_timed_out) == (2, True)
 
 

@@ -85,7 +85,7 @@ async def test_invalid_peer_hello_is_rejected_with_a_reason(node: Node, channel:
     assert reason in str(await call.details())
     assert node.server.stats.refused_streams == 1
     assert node.server.stats.streams == 0
-    assert node.server.boots == {}
+    assert node.server.boot_counts == {}
 
 
 async def test_peer_stream_that_ends_before_its_hello_is_rejected(node: Node, channel: aio.Channel) -> None:
@@ -137,7 +137,7 @@ async def test_peer_handshake_with_a_lower_boot_count_is_accepted_if_the_node_ha
 ) -> None:
     await accepted(channel, hello(boot=5))
     await accepted(channel, hello(boot=1, store=77))
-    assert sorted(node.server.boots.values()) == [1, 5]
+    assert sorted(node.server.boot_counts.values()) == [1, 5]
 
 
 @pytest.mark.parametrize(

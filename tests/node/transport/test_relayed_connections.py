@@ -20,7 +20,7 @@ from raftmq.node.transport import path_finder, peer_rpc_client, peer_stream, tun
 from raftmq.node.transport.path_dialer import CHECK_PATH
 from raftmq.node.transport.peer_rpc_client import BULK_PINGS
 from raftmq.node.transport.wire.http2_connection import CALL_WINDOW, Pings
-from raftmq.node.transport.wire.outbound import OutboundCall, dialled
+from raftmq.node.transport.wire.outbound import OutboundCall, open_connection
 from tests.support.transport.tls import secured
 
 from .nodes import CLUSTER, TIMEOUT_S, Node, append
@@ -66,7 +66,9 @@ class Mesh(AsyncExitStack):
         return (await self.nodes[1].transport.forward(target, request, TIMEOUT_S)).response
 
     async def dial(self, node):
-        return await self.enter_async_context(dialled(f"127.0.0.1:{node.port}", node.id, PLAIN_TEXT, BULK_PINGS))
+        return await self.enter_async_context(
+            open_connection(f"127.0.0.1:{node.port}", node.id, PLAIN_TEXT, BULK_PINGS)
+        )
 
     async def open_tunnel(self, relay, target, cluster_id=CLUSTER):
         return self.enter_context(await tunnel.open_tunnel(await self.dial(relay), cluster_id, target))

@@ -91,13 +91,13 @@ async def test_stalled_grpc_request_bodies_use_memory_budget_until_timeout_and_b
     await pass_time(clock, 9)
     done = [task for task in reading if task.done()]
     assert all(isinstance(task.exception(), MemoryPressure) for task in done)
-    assert budget.used <= budget.allowed // 2
+    assert budget.used_bytes <= budget.allowed_bytes // 2
     assert all(context.is_asked_for for context in contexts), "nobody waits for the slow ones"
     await pass_time(clock, 2)
     late = [task for task in reading if task not in done]
     assert late
     assert all(isinstance(task.exception(), DeadlineExceeded) for task in late)
-    assert budget.used == 0
+    assert budget.used_bytes == 0
 
 
 async def test_cancelled_grpc_requests_free_their_admission_slots_for_the_next_request() -> None:

@@ -8,11 +8,11 @@ from pathlib import Path
 
 import pytest
 
-from raftmq.common.tls.diagnosis import Accepted, accepted_at
+from raftmq.common.tls.diagnosis import AcceptedTransports, probe_tls
 from raftmq.config import NodeConfig, parse
 from raftmq.internal.v1 import peer_pb2
 from raftmq.node.io_interfaces import Channel
-from raftmq.node.net.tls_sniffing import CLIENTS_KEPT_S, PlainTextClients, SharedPort, origin
+from raftmq.node.net.tls_sniffing import CLIENTS_KEPT_S, PlainTextClients, SharedPort, original_peer
 from raftmq.node.transport.liveness_probe import ProbeResult, probe
 from raftmq.node.transport.tls_compatibility_check import CutOff, check_encryption
 from tests.support.transport.shared_port import _nodes
@@ -40,9 +40,13 @@ async def test_nodes_at_adjacent_tls_migration_steps_can_communicate(tmp_path: P
 
 async def test_port_check_detects_tls_plaintext_or_both(tmp_path: Path) -> None:
     async with _nodes(tmp_path, "plain", "both", "tls") as nodes:
-        found = [await accepted_at(f"127.0.0.1:{node.port}", TIMEOUT_S) for node in nodes]
-    assert found == [Accepted(plain_text=True), Accepted(tls=True, plain_text=True), Accepted(tls=True)]
-    assert await accepted_at(f"127.0.0.1:{nodes[0].port}") == Accepted()
+        found = [await probe_tls(f"127.0.0.1:{node.port}", TIMEOUT_S) for node in nodes]
+    assert found == [
+        AcceptedTransports(plain_text=True),
+        AcceptedTransports(tls=True, plain_text=True),
+        AcceptedTransports(tls=True),
+    ]
+    assert await probe_tls(f"127.0.0.1:{nodes[0].port}") == AcceptedTransports()
 
 
 def _config(nodes: list[Node], tls: str) -> NodeConfig:
@@ -80,12 +84,12 @@ def test_tls_migration_lists_a_plaintext_client_while_connected_and_for_an_hour_
     now = 0.0
     clients = PlainTextClients(lambda: now)
     for host in ("10.0.0.7", "10.0.0.7", "10.0.0.8"):
-        clients.came(host)
-    clients.left("10.0.0.7")
-    clients.left("10.0.0.8")
+        clients.note_connect(host)
+    clients.note_disconnect("10.0.0.7")
+    clients.note_disconnect("10.0.0.8")
     now += CLIENTS_KEPT_S + 1
     assert clients.hosts() == ["10.0.0.7"], "it has another connection, which may last for months"
-    clients.left("10.0.0.7")
+    clients.note_disconnect("10.0.0.7")
     assert clients.hosts() == ["10.0.0.7"]
     now += CLIENTS_KEPT_S + 1
     assert clients.hosts() == []
@@ -98,7 +102,7 @@ async def test_dual_tls_and_plaintext_port_records_only_clients_that_send_plaint
 
     async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         question = await reader.readline()
-        named.append(origin("ipv4:{}:{}".format(*writer.get_extra_info("peername"))))
+        named.append(original_peer("ipv4:{}:{}".format(*writer.get_extra_info("peername"))))
         writer.write(question)
         writer.close()
 

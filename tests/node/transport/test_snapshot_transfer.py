@@ -26,7 +26,7 @@ from raftmq.node.io_interfaces import (
     StateKind,
 )
 from raftmq.node.transport.codec import MalformedFrame
-from raftmq.node.transport.snapshot_codec import decode_part, encode_part, requested
+from raftmq.node.transport.snapshot_codec import decode_fetch_request, decode_part, encode_part
 from tests.node.storage.build import sealed
 
 from .nodes import Node
@@ -150,7 +150,7 @@ def test_corrupted_snapshot_part_decodes_or_raises_a_decode_error(part: Snapshot
 @pytest.mark.parametrize("field", ["group", "from_index"])
 def test_snapshot_request_with_an_out_of_range_field_is_rejected(field: str) -> None:
     wire = peer_pb2.FetchSnapshotRequest(group=1, from_index=2)
-    assert requested(wire) == (1, 2)
+    assert decode_fetch_request(wire) == (1, 2)
     setattr(wire, field, 2**63)
     with pytest.raises(MalformedFrame):
-        requested(wire)
+        decode_fetch_request(wire)

@@ -13,7 +13,7 @@ from grpc import aio
 
 from raftmq.common.tls import node_name
 from raftmq.common.tls.certificate_authority import Authority, Use
-from raftmq.common.tls.diagnosis import Accepted, accepted_at
+from raftmq.common.tls.diagnosis import AcceptedTransports, probe_tls
 from raftmq.common.tls.node_credentials import PLAIN_TEXT
 from raftmq.errors import Unavailable
 from raftmq.internal.v1 import peer_pb2, peer_pb2_grpc
@@ -73,7 +73,7 @@ async def test_dial_fails_if_the_peers_certificate_is_from_another_ca(nodes: tup
 async def test_peer_port_serves_plaintext_only_if_allowed(nodes: tuple[Node, Node], accepts_both: bool) -> None:
     address = f"127.0.0.1:{nodes[1].port}"
     nodes[1].security.accepts_both = accepts_both
-    assert await accepted_at(address, TIMEOUT_S) == Accepted(tls=True, plain_text=accepts_both)
+    assert await probe_tls(address, TIMEOUT_S) == AcceptedTransports(tls=True, plain_text=accepts_both)
     asking = identify(address, peer_pb2.IdentifyRequest(), TIMEOUT_S, PLAIN_TEXT)
     (answer,) = await asyncio.gather(asking, return_exceptions=True)
     assert type(answer) is (peer_pb2.IdentifyResponse if accepts_both else Unavailable)

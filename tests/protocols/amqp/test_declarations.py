@@ -16,10 +16,10 @@ from raftmq.protocols.amqp import declarations
 from raftmq.protocols.amqp.declarations import (
     Declaration,
     binding_of,
-    declared_queue,
     from_label,
     group_settings,
     own_name,
+    parse_queue_declaration,
 )
 from raftmq.protocols.amqp.queues.x_death import closes_cycle, dead_letter_envelope
 from raftmq.protocols.amqp.wire.errors import AmqpError
@@ -27,7 +27,9 @@ from raftmq.protocols.amqp.wire.message_envelope import Envelope, route_of, writ
 
 
 def durable_declaration(**arguments: object) -> Declaration:
-    return declared_queue("q", True, False, False, {name.replace("_", "-"): one for name, one in arguments.items()})
+    return parse_queue_declaration(
+        "q", True, False, False, {name.replace("_", "-"): one for name, one in arguments.items()}
+    )
 
 
 @settings(max_examples=300, derandomize=True, deadline=None)
@@ -107,8 +109,8 @@ def test_max_batch_size_of_a_new_amqp_queue_depends_on_the_cluster_version(clust
 
 def test_unknown_amqp_arguments_are_ignored() -> None:
     unknown = {"x-description": "orders", "x-max-retries": 3}
-    assert declared_queue("q", True, False, False, unknown) == durable_declaration()
-    assert declarations.declared_exchange("x", "topic", True, False, False, unknown).arguments == {}
+    assert parse_queue_declaration("q", True, False, False, unknown) == durable_declaration()
+    assert declarations.parse_exchange_declaration("x", "topic", True, False, False, unknown).arguments == {}
     assert declarations.consumer_priority(unknown, "q") == 0
 
 

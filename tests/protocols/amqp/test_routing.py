@@ -22,4 +22,4 @@ from raftmq.settings import DELAY_MS_MAX
     ids=lambda value: repr(value)[:20],
 )
 def test_x_delay_header_accepts_any_numeric_type(given: object, delay_ms: int) -> None:
-    assert Route((), may_delay=True).delay_ms(NO_ENVELOPE.changed(headers={"x-delay": given})) == delay_ms
+    assert Route((), may_delay=True).delay_ms(NO_ENVELOPE.with_changes(headers={"x-delay": given})) == delay_ms

@@ -230,7 +230,7 @@ def test_a_recreated_exchange_has_no_bindings_of_transient_queues(cluster: Front
 def test_node_with_stale_metadata_cannot_access_a_recreated_vhost(
     cluster: FrontEndCluster, monkeypatch: pytest.MonkeyPatch, action: str
 ) -> None:
-    vhost, (first, _, late) = f"late-{action}", cluster.sim.assemblies
+    vhost, (first, _, late) = f"late-{action}", cluster.sim.node_cores
 
     async def tenant(stack: AsyncExitStack, body: bytes) -> Client:
         async with cluster.grpc() as client:
@@ -241,7 +241,7 @@ def test_node_with_stale_metadata_cannot_access_a_recreated_vhost(
         return amqp
 
     def leader_of_new_queue(_target: object) -> tuple[int, int]:
-        (leader,) = cluster.sim.serving(first.controller.image.topics[f"{vhost}~orders"].partitions[0].group)
+        (leader,) = cluster.sim.serving_leaders(first.controller.image.topics[f"{vhost}~orders"].partitions[0].group)
         return next(number for number, node in cluster.sim.nodes.items() if node is leader), 1
 
     async def scenario() -> None:

@@ -21,7 +21,7 @@ from raftmq.protocols.client_context import ClientContext
 from raftmq.protocols.kafka.request_handler import SIGNING_IN
 from raftmq.protocols.kafka.sasl import SaslHandlers
 from raftmq.protocols.kafka.server import KafkaHandlers
-from raftmq.protocols.kafka.session import Session
+from raftmq.protocols.kafka.session import KafkaSession
 from raftmq.protocols.kafka.wire.api_keys import ApiKey
 from raftmq.protocols.kafka.wire.encoding import Field
 from raftmq.protocols.kafka.wire.message_schemas import APIS
@@ -91,8 +91,8 @@ def _handlers(node: Node, data: Path) -> KafkaHandlers:
     )
 
 
-def _session(node: Node, user: str) -> Session:
-    return Session(node.calls, CallCounts(), "10.0.0.1", Caller.user(user), "client")
+def _session(node: Node, user: str) -> KafkaSession:
+    return KafkaSession(node.calls, CallCounts(), "10.0.0.1", Caller.user(user), "client")
 
 
 @pytest.mark.parametrize("key", KEYS, ids=lambda key: key.name)

@@ -27,7 +27,7 @@ from raftmq.node.scheduling.scheduler import Scheduler
 from raftmq.protocols.kafka.connection import KafkaServer, _Connection
 from raftmq.protocols.kafka.request_handler import Handler, RequestHandler
 from raftmq.protocols.kafka.sasl import SaslHandlers
-from raftmq.protocols.kafka.session import Session
+from raftmq.protocols.kafka.session import KafkaSession
 from raftmq.protocols.kafka.wire.api_keys import ApiKey
 from raftmq.protocols.kafka.wire.encoding import ITEMS_MAX, Malformed
 from raftmq.protocols.kafka.wire.frames import CHUNK_BYTES
@@ -101,7 +101,7 @@ async def test_kafka_connection_runs_produces_concurrently_and_other_requests_on
     go_on = asyncio.Event()
 
     def handler(key: ApiKey) -> Handler:
-        async def handle(_request: SimpleNamespace, _version: int, _session: Session) -> Mapping[str, Any]:
+        async def handle(_request: SimpleNamespace, _version: int, _session: KafkaSession) -> Mapping[str, Any]:
             seen.append((key, len(in_flight)))
             in_flight.append(key)
             await go_on.wait()
@@ -129,11 +129,11 @@ async def test_pipelined_kafka_requests_stay_in_order_when_an_authentication_che
     handled: list[int] = []
     passes = [100, 0, 0, 3, 0]
 
-    async def check(_session: Session) -> None:
+    async def check(_session: KafkaSession) -> None:
         for _ in range(passes.pop(0)):
             await asyncio.sleep(0)
 
-    async def produce(request: SimpleNamespace, _version: int, _session: Session) -> Mapping[str, Any]:
+    async def produce(request: SimpleNamespace, _version: int, _session: KafkaSession) -> Mapping[str, Any]:
         handled.append(request.timeout_ms)
         return {}
 
@@ -173,14 +173,14 @@ async def test_announced_request_size_reserves_no_memory_before_the_bytes_arrive
     async with running(1) as (node,), listening(node, {}, budget) as (reader, writer):
         writer.write(request(1, b"") + struct.pack(">i", 10 * MIB) + bytes(4_096))
         await frame(reader)
-        while not budget.used:  # noqa: ASYNC110
+        while not budget.used_bytes:  # noqa: ASYNC110
             await asyncio.sleep(0)
-        assert budget.used <= 4_096
+        assert budget.used_bytes <= 4_096
         writer.write(bytes(MIB))
-        while budget.used < MIB:  # noqa: ASYNC110
+        while budget.used_bytes < MIB:  # noqa: ASYNC110
             await asyncio.sleep(0)
         writer.close()
-        while budget.used:  # noqa: ASYNC110
+        while budget.used_bytes:  # noqa: ASYNC110
             await asyncio.sleep(0)
 
 
@@ -210,13 +210,13 @@ async def test_large_response_is_emptied_when_its_memory_is_released(monkeypatch
     monkeypatch.setattr(RequestHandler, "handle", AsyncMock(return_value=response))
     async with running(1) as (node,), listening(node, {}, budget) as (reader, writer):
         writer.write(request(1, b"", key))
-        while budget.used < 32 * MIB:  # noqa: ASYNC110
+        while budget.used_bytes < 32 * MIB:  # noqa: ASYNC110
             await asyncio.sleep(0)
         if is_read:
             assert len(await frame(reader)) == 32 * MIB
         else:
             writer.transport.abort()
-        while budget.used:  # noqa: ASYNC110
+        while budget.used_bytes:  # noqa: ASYNC110
             await asyncio.sleep(0)
         assert len(response) == 0
 
@@ -248,7 +248,7 @@ async def test_sasl_handshake_v0_accepts_raw_tokens_and_logs_no_secrets() -> Non
         logins = SaslHandlers(AsyncMock(), node.calls.authenticator)
         auth_messages: list[bytes] = []
 
-        async def authenticate(request: SimpleNamespace, version: int, session: Session) -> Mapping[str, Any]:
+        async def authenticate(request: SimpleNamespace, version: int, session: KafkaSession) -> Mapping[str, Any]:
             auth_messages.append(request.auth_bytes)
             return await logins.sasl_authenticate(request, version, session)
 
@@ -321,7 +321,7 @@ def test_a_response_to_a_closed_connection_is_not_logged_as_a_bug() -> None:
 async def test_kafka_request_is_cancelled_if_the_response_before_it_cannot_be_written(monkeypatch) -> None:
     handlers = []
 
-    async def produce(request: SimpleNamespace, _version: int, _session: Session) -> Mapping[str, Any]:
+    async def produce(request: SimpleNamespace, _version: int, _session: KafkaSession) -> Mapping[str, Any]:
         handlers.append(asyncio.current_task())
         if request.timeout_ms:
             both_began.set()

@@ -16,7 +16,7 @@ from raftmq.common.auth.token_identity import Identity
 from raftmq.core.metadata.users import NO_USERS
 from raftmq.errors import NotReady, Unauthenticated, Unavailable
 from raftmq.protocols.kafka.sasl import SaslHandlers
-from raftmq.protocols.kafka.session import Session
+from raftmq.protocols.kafka.session import KafkaSession
 from raftmq.protocols.kafka.wire.errors import CloseConnection, ErrorCode
 
 NOW_S = int(time.time())
@@ -28,8 +28,8 @@ async def log_in(mechanism: str, *, verified: object = None, replayed: object = 
     tokens = AsyncMock()
     view = AsyncMock()
     tokens.verify.side_effect = [verified]
-    view.until_replayed.side_effect = [replayed]
-    session = Session(MagicMock(), MagicMock(), "host")
+    view.wait_until_replayed.side_effect = [replayed]
+    session = KafkaSession(MagicMock(), MagicMock(), "host")
     session.mechanism = mechanism
     session.accepts_passwords = True
     handlers = SaslHandlers(view, Authenticator(lambda: NO_USERS, "cluster", tokens, lambda: NOW_S))

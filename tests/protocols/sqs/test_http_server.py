@@ -11,7 +11,7 @@ from aiohttp import web
 from raftmq.node.scheduling.memory_budget import MemoryBudget
 from raftmq.node.scheduling.scheduler import Scheduler
 from raftmq.protocols.listener import ConnectionRegistry
-from raftmq.protocols.sqs.http_server import Connection, HttpServer
+from raftmq.protocols.sqs.http_server import HttpServer, SqsConnection
 
 REQUEST = b"GET / HTTP/1.1\r\nHost: localhost\r\n\r\n"
 
@@ -24,7 +24,7 @@ async def test_connection_limit_evicts_silent_connections_but_not_busy_ones() ->
     may_answer = asyncio.Event()
     writers = []
 
-    async def answer(_request: web.BaseRequest, connection: Connection) -> web.Response:
+    async def answer(_request: web.BaseRequest, connection: SqsConnection) -> web.Response:
         http.mark_busy(connection)
         asked.release()
         await may_answer.wait()

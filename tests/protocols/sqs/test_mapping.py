@@ -35,7 +35,9 @@ ANY_JSON = st.recursive(
 
 
 def with_attributes(given: dict[str, str], *, is_fifo: bool = False) -> dict[str, str]:
-    settings, label = attributes.changed(attributes.first_settings(is_fifo=is_fifo, is_own=True), Label(), given)
+    settings, label = attributes.apply_attributes(
+        attributes.first_settings(is_fifo=is_fifo, is_own=True), Label(), given
+    )
     check_settings(settings)
     return attributes.describe(settings, label_of(label.text), arn)
 
@@ -85,11 +87,11 @@ def test_returned_sqs_attributes_can_be_set_again(name: str, value: str, is_fifo
 
 def test_sqs_delay_seconds_set_before_an_upgrade_is_kept_and_moves_to_the_new_format_when_set_again() -> None:
     first = attributes.first_settings(is_fifo=True, is_own=True)
-    settings, label = attributes.changed(first, Label(), {"DelaySeconds": "5"}, cluster_version=12)
-    assert (QUEUE_GROUP_SETTINGS.since(settings), label.delay_s) == (11, 5)
-    settings, label = attributes.changed(settings, label, {"VisibilityTimeout": "9"})
+    settings, label = attributes.apply_attributes(first, Label(), {"DelaySeconds": "5"}, cluster_version=12)
+    assert (QUEUE_GROUP_SETTINGS.min_cluster_version(settings), label.delay_s) == (11, 5)
+    settings, label = attributes.apply_attributes(settings, label, {"VisibilityTimeout": "9"})
     assert attributes.describe(settings, label, arn)["DelaySeconds"] == "5"
-    settings, label = attributes.changed(settings, label, {"DelaySeconds": "5"})
+    settings, label = attributes.apply_attributes(settings, label, {"DelaySeconds": "5"})
     assert (settings.delay_ms, label.delay_s) == (5_000, 0)
 
 
@@ -110,7 +112,7 @@ def test_sqs_json_parser_rejects_too_many_values_but_does_not_count_those_in_str
 
 
 def attributes_in(record: types_pb2.Record) -> record_mapping.Attributes:
-    return record_mapping.attributes_in(record, record_mapping.system_headers(record, NO_SEALS, 0), {})
+    return record_mapping.to_sqs_attributes(record, record_mapping.system_headers(record, NO_SEALS, 0), {})
 
 
 def test_long_and_binary_message_attributes_round_trip() -> None:
@@ -152,14 +154,15 @@ def test_record_with_any_headers_is_a_valid_sqs_message_with_a_stable_id(headers
     assert record_mapping.attributes_of({"MessageAttributes": returned}) == found
     system = record_mapping.system_headers(record, NO_SEALS, 0)
     known_by = record_mapping.message_id(record, system, b"here", 0, 7)
-    copy = record_mapping.moved(record, system, known_by, NO_SEALS)
+    copy = record_mapping.copy_for_move(record, system, known_by, NO_SEALS)
     assert record_mapping.message_id(copy, {one.name: one.value for one in copy.headers}, b"there", 1, 8) == known_by
 
 
 def test_message_attributes_are_selected_by_name_or_prefix() -> None:
     have: record_mapping.Attributes = dict.fromkeys(("shop", "shop.id", "size"), ("String", b"x"))
     chosen = [
-        list(record_mapping.Selection(asked).of(have)) for asked in (["All"], [".*"], ["shop.*"], ["size", "sh"], [""])
+        list(record_mapping.Selection(asked).select(have))
+        for asked in (["All"], [".*"], ["shop.*"], ["size", "sh"], [""])
     ]
     assert chosen == [[*have], [*have], ["shop", "shop.id"], ["size"], []]
 

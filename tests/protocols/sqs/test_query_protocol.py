@@ -88,20 +88,22 @@ def parsed(document: bytes) -> ElementTree.Element:
 def test_any_text_survives_xml_encoding(text: str) -> None:
     result = {"Messages": [{"Body": text, "Attributes": {text: text}}]}
     kept = FORBIDDEN.sub("\ufffd", text)
-    of_sqs = parsed(query_protocol.answer(query_protocol.SQS, "Receive", result, "1"))
+    of_sqs = parsed(query_protocol.render_result(query_protocol.SQS, "Receive", result, "1"))
     assert [of_sqs.findtext(f"ReceiveResult/Message/{way}") for way in ("Body", "Attribute/Name")] == [kept] * 2
-    of_sns = parsed(query_protocol.answer(query_protocol.SNS, "Get", result, "1"))
+    of_sns = parsed(query_protocol.render_result(query_protocol.SNS, "Get", result, "1"))
     assert of_sns.findtext("GetResult/Messages/member/Attributes/entry/key") == kept
     assert (
-        parsed(query_protocol.error(query_protocol.SNS, SqsError("NotFound", text), "1")).findtext("Error/Message")
+        parsed(query_protocol.render_error(query_protocol.SNS, SqsError("NotFound", text), "1")).findtext(
+            "Error/Message"
+        )
         == kept
     )
 
 
 def test_sqs_xml_responses_use_the_query_protocols_batch_element_names_and_error_codes() -> None:
     result = {"Successful": [{"Id": "a"}, {"Id": "b"}], "Failed": [{"Id": "c", "SenderFault": True}]}
-    element = parsed(query_protocol.answer(query_protocol.SQS, "SendMessageBatch", result, "1"))[0]
+    element = parsed(query_protocol.render_result(query_protocol.SQS, "SendMessageBatch", result, "1"))[0]
     assert [one.tag for one in element] == ["SendMessageBatchResultEntry"] * 2 + ["BatchResultErrorEntry"]
     assert element[2].findtext("SenderFault") == "true"
-    error = parsed(query_protocol.error(query_protocol.SQS, no_such_queue(), "1"))
+    error = parsed(query_protocol.render_error(query_protocol.SQS, no_such_queue(), "1"))
     assert [one.text for one in error[0]][:2] == ["Sender", "AWS.SimpleQueueService.NonExistentQueue"]

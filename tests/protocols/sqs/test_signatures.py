@@ -17,7 +17,7 @@ from hypothesis import strategies as st
 
 from raftmq.protocols.sqs import signatures
 from raftmq.protocols.sqs.errors import SqsError
-from raftmq.protocols.sqs.signatures import SKEW_S, Head, SigningKeys, claim_of, string_to_sign
+from raftmq.protocols.sqs.signatures import SKEW_S, Head, SigningKeys, parse_claim, string_to_sign
 
 pytestmark = pytest.mark.extended
 
@@ -41,7 +41,7 @@ def signed(
 
 def verdict(head: Head, body: bytes = b"{}", secret: str = SECRET, after_s: int = 0) -> str:
     try:
-        claim = claim_of(head, time.time() + after_s)
+        claim = parse_claim(head, time.time() + after_s)
     except SqsError as error:
         return error.name
     if claim is None:
@@ -117,7 +117,7 @@ def test_signing_key_cache_is_bounded_and_keeps_only_verified_keys(monkeypatch: 
     monkeypatch.setattr(signatures, "KEYS_KEPT", 1)
     keys = SigningKeys()
     for service in ("sqs", "sns", "sns"):
-        claim = claim_of(head := signed(service=service), time.time())
+        claim = parse_claim(head := signed(service=service), time.time())
         assert claim is not None
         text = string_to_sign(head, claim, b"{}")
         assert (keys.has_signed(SECRET, claim, text), keys.has_signed("another", claim, text)) == (True, False)

@@ -10,13 +10,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftmq.protocols.sqs.sns.filters import BadPolicy, compiled, of_attributes
+from raftmq.protocols.sqs.sns.filters import BadPolicy, attributes_document, compile_policy
 
 ABSENT = object()
 
 
 def accepts(policy: Any, document: Any) -> bool:
-    found = compiled(json.dumps(policy), may_nest=True)
+    found = compile_policy(json.dumps(policy), may_nest=True)
     return found is None or found.accepts(document)
 
 
@@ -77,7 +77,7 @@ def test_only_an_empty_filter_policy_matches_an_empty_or_non_object_body() -> No
 def test_filter_reads_message_attributes_by_their_data_type() -> None:
     kinds = {"a": ("String", "1"), "b": ("Number.int", "1"), "c": ("String.Array", '["x", 2]'), "d": ("Binary", "")}
     attributes = {name: {"DataType": kind, "StringValue": text} for name, (kind, text) in kinds.items()}
-    assert of_attributes(attributes) == {"a": "1", "b": 1, "c": ["x", 2]}
+    assert attributes_document(attributes) == {"a": "1", "b": 1, "c": ["x", 2]}
 
 
 CONDITIONS: list[Any] = [
@@ -104,10 +104,10 @@ def test_invalid_filter_policy_is_rejected(policy: Any) -> None:
 def test_sns_filter_policy_is_accepted_at_its_size_limits_and_rejected_for_bad_nesting() -> None:
     assert accepts({"a": list(range(150)), **{key: [1] for key in "bcde"}}, dict.fromkeys("abcde", 1))
     with pytest.raises(BadPolicy, match="MessageBody"):
-        compiled('{"a": {"b": [1]}}', may_nest=False)
+        compile_policy('{"a": {"b": [1]}}', may_nest=False)
     for depth in (100, 100_000):
         with pytest.raises(BadPolicy):
-            compiled('{"a":' * depth + "[1]" + "}" * depth, may_nest=True)
+            compile_policy('{"a":' * depth + "[1]" + "}" * depth, may_nest=True)
 
 
 @given(st.lists(st.text("ab", min_size=1, max_size=2), max_size=2), st.text("ab", max_size=2), st.text("ab"))

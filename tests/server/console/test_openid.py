@@ -43,7 +43,7 @@ async def finish(
         return {"sub": "1", "exp": 1} | claims
 
     provider, attempt = client(scripted, **settings or {})
-    return await provider.identity(attempt, urlencode({"state": attempt.state, "code": "code"} | given), verify)
+    return await provider.complete_login(attempt, urlencode({"state": attempt.state, "code": "code"} | given), verify)
 
 
 @pytest.fixture

@@ -26,7 +26,7 @@ async def rejection_text(host: str, headers: dict[str, str]) -> str:
         return web.Response()
 
     request = make_mocked_request("POST", "/api/session", headers={"Host": host, **JSON, **headers})
-    return (await Gateway(observed).checked(page)(request)).text or ""
+    return (await Gateway(observed).with_request_checks(page)(request)).text or ""
 
 
 @pytest.mark.parametrize(

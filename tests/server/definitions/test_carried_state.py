@@ -16,12 +16,12 @@ from raftmq.cli.local_cluster import LocalCluster
 from raftmq.client import connect
 from raftmq.client.client import Client
 from raftmq.common import rpc_methods
-from raftmq.mirror.connection import Connection
+from raftmq.mirror.connection import MirrorConnection
 from raftmq.mirror.findings import Kind
 from raftmq.mirror.raftmq_source import RaftmqSource
 from raftmq.mirror.state_catalog import STATES, FileFormat
 from raftmq.server.definitions.file_schema import Definitions
-from raftmq.testing.cluster_launcher import configuration, started
+from raftmq.testing.cluster_launcher import configuration, running_cluster
 from raftmq.v1 import access_pb2, admin_pb2
 from tests.support.cli.subprocesses import run
 
@@ -41,13 +41,13 @@ State = dict[Kind, dict[Any, Any]]
 @asynccontextmanager
 async def node(folder: Path) -> AsyncIterator[tuple[LocalCluster, Client]]:
     cluster = LocalCluster(configuration(folder.name, folder, 1))
-    async with started(cluster), connect(cluster.bootstrap) as client:
+    async with running_cluster(cluster), connect(cluster.bootstrap) as client:
         yield cluster, client
 
 
 async def read(client: Client) -> State:
     """Read every kind of state that exists without records."""
-    found = {one.kind: await one.definition.export(Connection(client)) for one in STATES if one.definition}
+    found = {one.kind: await one.definition.export(MirrorConnection(client)) for one in STATES if one.definition}
     del found[Kind.VIRTUAL_HOSTS]["/"]
     for exchange in found[Kind.EXCHANGES].values():
         exchange.label = ""  # only an AMQP declaration sets it
@@ -65,11 +65,11 @@ async def add_other_kinds(client: Client) -> None:
     await client.policies.set("limit", "^emails$", {"max-length": 10})
     await client.groups.commit_offsets("audit", {("emails", 0): 0})
     quota = admin_pb2.SetQuotaRequest(quota={"client_id": "shop", "requests_per_s": 5})
-    await Connection(client).write(rpc_methods.SET_QUOTA, quota)
+    await MirrorConnection(client).write(rpc_methods.SET_QUOTA, quota)
     key = access_pb2.CreateAccessKeyRequest(
         copy={"key_id": "RMQK" + "A" * 16, "user": "u", "seed_fingerprint": "0" * 16}
     )
-    await Connection(client).write(rpc_methods.CREATE_ACCESS_KEY, key)
+    await MirrorConnection(client).write(rpc_methods.CREATE_ACCESS_KEY, key)
 
 
 def declared(file_format: FileFormat) -> set[Kind]:

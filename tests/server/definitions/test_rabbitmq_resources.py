@@ -35,12 +35,12 @@ def cluster() -> Iterator[FrontEndCluster]:
 
 def broker(cluster: FrontEndCluster) -> Call:
     """Return a function that calls the controller leader with a node's permissions."""
-    core = next(one for one in cluster.sim.assemblies if one.controller.controller()[0] == one.controller.node_id)
+    core = next(one for one in cluster.sim.node_cores if one.controller.controller()[0] == one.controller.node_id)
     return partial(ClientContext(core.dispatcher, CallCounts(), caller=NODE).call, retry=True)
 
 
 def on_leader(cluster: FrontEndCluster, work: Any) -> Any:
-    leader = cluster.sim.assemblies[0].controller.controller()[0]
+    leader = cluster.sim.node_cores[0].controller.controller()[0]
     return cluster.sim.finish(cluster.sim.nodes[leader].process, work, 120)
 
 

@@ -25,7 +25,7 @@ def test_quorum_critical_check_fails_if_stopping_the_host_loses_metadata_or_queu
     sim = SimCluster(Plan(0, 3, 3, heartbeat_ms=200, election_ms=2_000, processes=2))
 
     def core_of(node: int) -> NodeCore:
-        return next(core for core in sim.assemblies if core.controller.node_id == node)
+        return next(core for core in sim.node_cores if core.controller.node_id == node)
 
     def failure(node: int) -> str:
         core = core_of(node)

@@ -16,7 +16,9 @@ SETS = [found for size in (1, 2, 3) for found in combinations(NODES, size)]
 
 def behind(me, metadata, orders, down=(), catch_up=None):
     notices = {group: LeaderNotice(group, 1, 1, in_sync) for group, in_sync in enumerate((metadata, orders))}
-    return (catch_up or CatchUp()).behind(me, IMAGE, NODES, notices, lambda node: DOWN_AFTER_S * (node in down))
+    return (catch_up or CatchUp()).count_out_of_sync(
+        me, IMAGE, NODES, notices, lambda node: DOWN_AFTER_S * (node in down)
+    )
 
 
 def test_exactly_one_node_fails_its_readiness_check_while_any_replica_is_out_of_sync():

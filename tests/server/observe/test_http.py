@@ -183,7 +183,7 @@ async def test_liveness_probe_gets_the_usual_response_without_a_handler(
 ) -> None:
     port = await server.start("127.0.0.1", 0)
     usual = await ask(port, get("/healthz?query"))
-    monkeypatch.delattr(http.Connection, "begin")  # every handler fails now
+    monkeypatch.delattr(http.HttpConnection, "begin")  # every handler fails now
     prompt = await ask(port, get("/healthz"))
     assert prompt.startswith(b"HTTP/1.1 200 OK\r\n")
     assert set(prompt.splitlines()) == {line for line in usual.splitlines() if not line.startswith(b"Date: ")}

@@ -70,14 +70,14 @@ def test_log_lines_are_written_in_order(pipe: Pipe) -> None:
         sink.put(f"line {number}")
     assert read_lines(pipe.reader, "line 99") == [f"line {number}" for number in range(100)]
     sink.close()
-    assert sink.dropped == 0
+    assert sink.dropped_lines == 0
 
 
 def test_stalled_log_sink_drops_lines_and_marks_the_gap(pipe: Pipe) -> None:
     sink = pipe.sink(bytes_max=10_000)
     for number in range(1_000):  # 100 bytes each: far more than pipe and queue hold
         sink.put(f"line {number:04} ".ljust(99, "."))
-    dropped = sink.dropped
+    dropped = sink.dropped_lines
     assert dropped > 1_000 - (10_000 + PIPE_BYTES) // 100 - 2
     read: list[str] = []
     back = threading.Thread(target=lambda: read.extend(read_lines(pipe.reader, "and on")))
@@ -95,7 +95,7 @@ def test_stalled_log_sink_drops_lines_and_marks_the_gap(pipe: Pipe) -> None:
             assert note.endswith("level='warning' event='log lines were dropped: nobody took them' lines")
             expected += int(missing)
     assert expected == 1_000
-    assert sink.dropped == dropped
+    assert sink.dropped_lines == dropped
     sink.close()
 
 
@@ -103,9 +103,9 @@ def test_dropped_log_lines_are_reported_even_if_no_line_follows(pipe: Pipe) -> N
     sink = pipe.sink(bytes_max=300)
     for _ in range(PIPE_BYTES):
         sink.put("x" * 99)
-    assert sink.dropped > 0
+    assert sink.dropped_lines > 0
     text = ""
-    while sum(map(int, re.findall(r" lines=(\d+)\n", text))) != sink.dropped:
+    while sum(map(int, re.findall(r" lines=(\d+)\n", text))) != sink.dropped_lines:
         text += os.read(pipe.reader, 65536).decode()
     assert text.endswith("\n")
     sink.close()
@@ -118,7 +118,7 @@ def test_closed_log_pipe_only_drops_lines(pipe: Pipe) -> None:
         sink.put(f"line {number}")
     assert sink.flush(30)
     sink.close()
-    assert sink.dropped == 10
+    assert sink.dropped_lines == 10
 
 
 def test_log_sink_flush_and_close_time_out(pipe: Pipe) -> None:
@@ -128,7 +128,7 @@ def test_log_sink_flush_and_close_time_out(pipe: Pipe) -> None:
     sink.close(0.01)
     sink.close(0.01)
     sink.put("too late")
-    assert sink.dropped == 1
+    assert sink.dropped_lines == 1
 
 
 def test_overlong_log_line_is_truncated(pipe: Pipe) -> None:

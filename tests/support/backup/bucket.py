@@ -14,7 +14,7 @@ from raftmq.node.backup.bucket.download import download
 from raftmq.node.backup.bucket.encoding import Key
 from raftmq.node.backup.bucket.layout import Point
 from raftmq.node.backup.bucket.objects import list_points
-from raftmq.node.backup.job import Source
+from raftmq.node.backup.job import BackupSource
 from raftmq.testing.sim.world.object_store import SimObjectStore
 from tests.node.backup.cluster import NOW_MS
 
@@ -32,14 +32,14 @@ class Bucket:
     problems: list[str] = field(default_factory=list)
     _numbers: count[int] = field(default_factory=count)
 
-    def process(self, source: Source, cluster_id: str = CLUSTER_ID, **options: Any) -> ContinuousBackup:
+    def process(self, source: BackupSource, cluster_id: str = CLUSTER_ID, **options: Any) -> ContinuousBackup:
         """Return a backup that knows only what the store holds."""
         options |= {"rng": Random(next(self._numbers)), "on_problem": self.problems.append}
         return ContinuousBackup(source, self.store, "old", cluster_id, lambda: self.now_ms, **options)
 
     async def take(self, backup: ContinuousBackup) -> Point:
         self.now_ms += MINUTE_MS
-        return (await backup.take()).point
+        return (await backup.take_restore_point()).point
 
     async def points(self) -> list[Point]:
         return await list_points(self.store)

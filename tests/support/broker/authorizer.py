@@ -32,7 +32,7 @@ def guarded(node: Node) -> Node:
 def allow(node: Node, *rules: Rule) -> None:
     node.cluster.image = node.cluster.image.replay(RulesSet(rules))
     assert node.calls.authorizer is not None
-    node.calls.authorizer.rules_changed()
+    node.calls.authorizer.recheck_running_calls()
 
 
 async def called(node: Node, method: str, request: Any, caller: Caller) -> bytes:

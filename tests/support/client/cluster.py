@@ -83,7 +83,7 @@ class Cluster:
         self._lock = threading.RLock()  # tests of the blocking client call from other threads
         self.sim.checker.mute()  # its invariants assume the simulator's own workloads
         self.sim.start()
-        self.until(lambda: [len(core.controller.image.nodes) for core in self.sim.assemblies] == [nodes] * nodes)
+        self.until(lambda: [len(core.controller.image.nodes) for core in self.sim.node_cores] == [nodes] * nodes)
 
     # -- the nodes, without the interceptor --------------------------------------------------------------------------
 
@@ -106,7 +106,7 @@ class Cluster:
 
     def _settle(self) -> None:
         """Let all nodes learn of a change, so that it does not matter which one the client asks next."""
-        self.until(lambda: len({core.controller.image.version for core in self.sim.assemblies}) == 1)
+        self.until(lambda: len({core.controller.image.version for core in self.sim.node_cores}) == 1)
         self.pass_time(SETTLE_S)
 
     def call(self, method: AnyMethod, **fields: Any) -> Any:
@@ -160,7 +160,7 @@ class Cluster:
     def reject(self, topic: str, *errors: RaftmqError) -> None:
         """Fail the next appends to `topic` inside the nodes, where a publish fans out. Replaces earlier errors."""
         if not self._rejections:
-            for core in self.sim.assemblies:
+            for core in self.sim.node_cores:
                 core.dispatcher.call = partial(self._unless_rejected, core.dispatcher.call)
         self._rejections[topic] = list(errors)
 

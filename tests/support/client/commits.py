@@ -27,7 +27,7 @@ class ScriptedCalls(CoordinatorCalls):
         self.is_asked = asyncio.Event()
         self._answers = list(answers)
 
-    async def once(self, method: Any, request: Any, *, timeout_ms: int) -> Any:
+    async def call_once(self, method: Any, request: Any, *, timeout_ms: int) -> Any:
         self.asked.append(request)
         self.is_asked.set()
         while isinstance(self._answers[0], asyncio.Event):

@@ -7,7 +7,7 @@ from typing import Any, cast
 
 from raftmq.client._net.router import ClusterClock, Router
 from raftmq.client._queue.acknowledgements import Settler
-from raftmq.client._queue.leases import Delivery
+from raftmq.client._queue.leases import LeasedDelivery
 from raftmq.client.retry import RetryPolicy
 from raftmq.errors import (
     RaftmqError,
@@ -42,8 +42,8 @@ class Holder:
     def _settler(self, _partition: int) -> Settler:
         return self._settles
 
-    def _forget(self, _delivery: Delivery) -> None:
+    def _forget(self, _delivery: LeasedDelivery) -> None:
         self.free += 1
 
-    def _abandoned(self, _delivery: Delivery) -> None:
+    def _on_message_abandoned(self, _delivery: LeasedDelivery) -> None:
         """Do nothing, because no test checks this."""

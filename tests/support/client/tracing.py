@@ -34,7 +34,7 @@ class Spans:
 def spans(monkeypatch: pytest.MonkeyPatch) -> Iterator[Spans]:
     spans = Spans()
     found = tracing.Tracing(spans.provider)
-    monkeypatch.setattr(tracing, "_tracing", lambda: found)
+    monkeypatch.setattr(tracing, "_shared_tracing", lambda: found)
     yield spans
     spans.provider.shutdown()
 

@@ -23,14 +23,14 @@ class TransactionalCoordinator(Coordinator):
         self.rejection: errors.RaftmqError | None = None
         self.before_commit: Callable[[], object] = lambda: None
 
-    async def once(self, method: Any, request: Any, *, timeout_ms: int) -> Any:
+    async def call_once(self, method: Any, request: Any, *, timeout_ms: int) -> Any:
         ends = self._cluster.results(rpc_methods.END_TRANSACTION)
         committed = [end.transaction for end, result in ends if end.commit and not isinstance(result, Exception)]
         for transaction, offset in self._pending:
             if transaction in committed:
                 self.committed = max(self.committed, offset)
         if not isinstance(request, groups_pb2.CommitOffsetsRequest) or not request.HasField("transaction"):
-            return await super().once(method, request, timeout_ms=timeout_ms)
+            return await super().call_once(method, request, timeout_ms=timeout_ms)
         self.before_commit()
         [one] = request.offsets
         if self.rejection is not None:

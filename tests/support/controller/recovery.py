@@ -38,7 +38,7 @@ def plan(cluster: Nodes, number: int) -> QuorumRecoveryPlan:
 def recover(cluster: Nodes, number: int) -> QuorumRecoveryPlan:
     made = plan(cluster, number)
     assert made.id
-    cluster.do(number, cluster.node_core(number).recovery.carry_out(made.id))
+    cluster.do(number, cluster.node_core(number).recovery.execute_plan(made.id))
     return made
 
 

@@ -11,7 +11,7 @@ from tests.node.controller.nodes import Nodes
 
 
 async def ask(cluster: Nodes, node: int, method: str, request: Any) -> Any:
-    context = CallContext.starting(50_000, NODE)
+    context = CallContext.for_new_call(50_000, NODE)
     return await cluster.node_core(node).dispatcher.call(BY_PATH[f"/raftmq.v1.{method}"], request, context)
 
 

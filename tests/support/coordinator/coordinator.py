@@ -65,7 +65,7 @@ class Setting:
 
     async def look(self) -> None:
         """Run the coordinator's periodic check once, and let the tasks that it starts run."""
-        self.coordinator.look()
+        self.coordinator.run_maintenance()
         for _ in range(10):
             await asyncio.sleep(0)
 

@@ -16,7 +16,7 @@ from raftmq.common.ids import GroupId, Offset
 from raftmq.node.broker.security.authentication_policy import Admission
 from raftmq.node.broker.security.authorizer import Authorizer
 from raftmq.protocols.kafka import connection
-from raftmq.protocols.kafka.session import Session
+from raftmq.protocols.kafka.session import KafkaSession
 from raftmq.protocols.kafka.wire.api_keys import ApiKey
 from tests.support.kafka.batches import batch_of
 from tests.support.kafka.connection import Connection
@@ -32,7 +32,7 @@ def one_node() -> Iterator[FrontEndCluster]:
 
 
 async def new_topic(cluster: FrontEndCluster, partitions: int, **settings: Any) -> str:
-    name = f"topic-{cluster.sim.assemblies[0].controller.image.next_topic_id}"
+    name = f"topic-{cluster.sim.node_cores[0].controller.image.next_topic_id}"
     async with cluster.grpc() as client:
         await client.admin.create_topic(name, partitions=partitions, **settings)
     await asyncio.sleep(1)  # virtual time
@@ -40,7 +40,7 @@ async def new_topic(cluster: FrontEndCluster, partitions: int, **settings: Any) 
 
 
 def group_of(cluster: FrontEndCluster, topic: str, partition: int) -> GroupId:
-    return cluster.sim.assemblies[0].controller.image.topics[topic].partitions[partition].group
+    return cluster.sim.node_cores[0].controller.image.topics[topic].partitions[partition].group
 
 
 async def delete_records(cluster: FrontEndCluster, topic: str, partition: int, before: int) -> None:
@@ -105,10 +105,10 @@ def enforce_acls(cluster: FrontEndCluster, monkeypatch: pytest.MonkeyPatch) -> N
     """Enforce the cluster's ACL rules until the test ends. New Kafka connections belong to `USER`, and gRPC clients
     may still do anything.
     """
-    core = cluster.sim.assemblies[0]
+    core = cluster.sim.node_cores[0]
     authorizer = Authorizer(Permissions(["admin"], lambda: core.controller.image.rules))
     monkeypatch.setattr(core.dispatcher, "_admission", Admission(authorizer))
     monkeypatch.setattr(core.dispatcher, "authorizer", authorizer)
     check = core.dispatcher.check
     monkeypatch.setattr(core.dispatcher, "check", lambda *call: check(*call) if call[-1].name else None)
-    monkeypatch.setattr(connection, "Session", lambda *known: Session(*known[:3], Caller.user(USER)))
+    monkeypatch.setattr(connection, "KafkaSession", lambda *known: KafkaSession(*known[:3], Caller.user(USER)))

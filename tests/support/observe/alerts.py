@@ -10,7 +10,7 @@ from raftmq.node.net.interceptor import CallCounts
 from raftmq.server.observe.metric_collector import collect
 from raftmq.server.observe.metrics import Metric
 from raftmq.server.observe.node_components import NodeParts
-from raftmq.testing.sim.world.event_loop import own_loops
+from raftmq.testing.sim.world.event_loop import simulated_loops
 from tests.node.controller.nodes import Nodes
 from tests.support.observe.scraping import families
 
@@ -18,7 +18,7 @@ from tests.support.observe.scraping import families
 def samples(cluster: Nodes, node: int, metric: Metric) -> list[Sample]:
     """Collect a metric on the node's event loop, without advancing the simulation."""
     observed = NodeParts(cluster.nodes[node].config, CallCounts(), node_core=cluster.node_core(node))
-    with own_loops():
+    with simulated_loops():
         _set_running_loop(cluster.process(node).loop)
         readings = collect(observed)
     return next(family for family in families(readings) if metric.name in (family.name, f"{family.name}_total")).samples

@@ -6,7 +6,7 @@ from raftmq.common.ids import Offset, ProducerId
 from raftmq.core.partition.state_machine import PartitionMachine
 from raftmq.core.partition.transactions import BatchFilter
 from raftmq.core.raft.types import EntryKind
-from raftmq.core.records.batch import CheckedBatch, check_batch, in_transaction, make_batch, transaction_end
+from raftmq.core.records.batch import CheckedBatch, check_batch, in_transaction, make_batch, transaction_marker
 from raftmq.core.records.log_entry import LogEntry
 from raftmq.node.io_interfaces import BatchRow
 from raftmq.v1 import types_pb2
@@ -52,7 +52,7 @@ class Partition(LogBuilder):
         self.rows.append(BatchRow.of(entry))
 
     def end(self, producer: ProducerId, epoch: int, *, commit: bool) -> None:
-        self.put(transaction_end(producer, epoch, 3, self.wall, commit=commit))
+        self.put(transaction_marker(producer, epoch, 3, self.wall, commit=commit))
 
     def seen(self) -> list[int]:
         """Return the offsets that are now visible to consumers."""

@@ -295,7 +295,7 @@ class Scenario:
         sim = self._cluster.sim
         for _ in range(2):
             await asyncio.sleep(self._rng.uniform(0.5, 2))
-            leaders = sim.serving(sim.assemblies[0].controller.image.topics[QUEUE].partitions[0].group)
+            leaders = sim.serving_leaders(sim.node_cores[0].controller.image.topics[QUEUE].partitions[0].group)
             node = leaders[0] if leaders and self._rng.random() < 0.8 else sim.nodes[self._rng.choice(NODES)]
             fault = self._rng.choice(["kill", "pause", "isolate"])
             process = node.process
@@ -304,7 +304,7 @@ class Scenario:
                 node.store.crash()
             elif fault == "pause":
                 process.pause()
-                sim.network.stopped(process)
+                sim.network.on_process_paused(process)
             else:
                 for other in set(NODES) - {node.number}:
                     sim.network.cut(node.number, other, Cut.DROP)

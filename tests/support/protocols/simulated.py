@@ -137,7 +137,7 @@ def front_end_cluster(seed: int = 0, nodes: int = len(NODES), plan: Plan | None 
         sim.start()
         sim.expect(
             60_000_000,
-            lambda: [len(core.controller.image.nodes) for core in sim.assemblies] == [nodes] * nodes,
+            lambda: [len(core.controller.image.nodes) for core in sim.node_cores] == [nodes] * nodes,
             "the cluster did not form",
         )
         yield cluster

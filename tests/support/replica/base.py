@@ -7,12 +7,12 @@ from random import Random
 from typing import NamedTuple
 
 from raftmq.common.ids import Offset, ProducerId, StoreId
-from raftmq.core.partition.transactions import Aborted
+from raftmq.core.partition.transactions import AbortedTransaction
 from raftmq.core.records.batch import (
     FLAG_TRANSACTIONAL,
     TRANSACTION_VERSION,
     make_batch,
-    transaction_end,
+    transaction_marker,
 )
 from raftmq.testing.sim.world.memory_store import MemoryStore
 from raftmq.v1 import types_pb2
@@ -35,7 +35,7 @@ class Log(LogBuilder):
     def __init__(self) -> None:
         super().__init__()
         self.written: list[Written] = []
-        self.aborted: list[Aborted] = []
+        self.aborted: list[AbortedTransaction] = []
         self.store = MemoryStore(node=NODE, store_id=StoreId(1))
 
     def batch(self, found: Sequence[types_pb2.Record], producer: int = 0, codec: int = 0) -> None:
@@ -56,9 +56,9 @@ class Log(LogBuilder):
 
     def end(self, producer: int, first: int | None) -> None:
         """End a transaction. It is aborted if `first`, its first offset, is given."""
-        marker = transaction_end(ProducerId(producer), 1, 1, 0, commit=first is None)
+        marker = transaction_marker(ProducerId(producer), 1, 1, 0, commit=first is None)
         if first is not None:
-            self.aborted.append(Aborted(ProducerId(producer), Offset(first), Offset(self.next_offset)))
+            self.aborted.append(AbortedTransaction(ProducerId(producer), Offset(first), Offset(self.next_offset)))
         self.put(types_pb2.BatchHeader.FromString(marker.header_bytes), marker.payload, TRANSACTION_VERSION)
 
     def write(self) -> None:

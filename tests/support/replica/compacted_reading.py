@@ -11,7 +11,7 @@ from raftmq.core.metadata.topics import CreateTopic
 from raftmq.core.records.batch import check_batch, decode_records, make_batch
 from raftmq.node.io_interfaces import BatchRow
 from raftmq.node.partition.leader.append import Ack, Acks
-from raftmq.node.partition.partition_reader import Fetched
+from raftmq.node.partition.partition_reader import FetchResult
 from raftmq.settings import TopicSettings
 from raftmq.v1 import types_pb2
 from tests.node.controller.nodes import formed
@@ -38,7 +38,7 @@ class Table(Partition):
                 answer = self.do(self.lead, host.fetch(GROUP, Offset(offset), 100, 1, 0))
             else:
                 answer = self.do(number, host.fetch_replica(GROUP, Offset(offset), 100, 1, 0, Offset(0)))
-            assert isinstance(answer, Fetched)
+            assert isinstance(answer, FetchResult)
             found |= {at: value for row in answer.batches for at, value in values(row) if at >= offset}
             if answer.next_offset == offset:
                 return found

@@ -11,7 +11,7 @@ from raftmq.errors import (
 )
 from raftmq.node.partition.leader.append import Ack, Acks
 from raftmq.node.partition.local_partitions import LocalPartitions
-from raftmq.node.partition.partition_reader import Fetched
+from raftmq.node.partition.partition_reader import FetchResult
 from raftmq.v1 import types_pb2
 from tests.node.controller.nodes import Nodes
 from tests.support.replica.appends import append
@@ -42,17 +42,17 @@ class Partition(Nodes):
         """Start a produce, and let it be proposed."""
         work = append(self.host(number), GROUP, batch(*values), acks, 2, timeout_ms)
         task = self.process(number).loop.create_task(work)
-        self.process(number)._due()
+        self.process(number)._schedule_turn()
         self.run(1_000)
         return task
 
-    def fetch(self, number: int, offset: int, max_wait_ms: int = 0, min_bytes: int = 1) -> Fetched:
+    def fetch(self, number: int, offset: int, max_wait_ms: int = 0, min_bytes: int = 1) -> FetchResult:
         return self.do(number, self.host(number).fetch(GROUP, Offset(offset), 1 << 20, min_bytes, max_wait_ms))
 
-    def begin_fetch(self, number: int, offset: int, max_wait_ms: int) -> asyncio.Task[Fetched]:
+    def begin_fetch(self, number: int, offset: int, max_wait_ms: int) -> asyncio.Task[FetchResult]:
         work = self.host(number).fetch(GROUP, Offset(offset), 1 << 20, 1, max_wait_ms)
         task = self.process(number).loop.create_task(work)
-        self.process(number)._due()
+        self.process(number)._schedule_turn()
         self.run(1_000)
         return task
 
@@ -69,7 +69,7 @@ class Partition(Nodes):
         self.do(controller, self.at(controller).delete_topic("orders", 10_000))
 
 
-def error(task: asyncio.Task[Ack] | asyncio.Task[Fetched]) -> RaftmqError:
+def error(task: asyncio.Task[Ack] | asyncio.Task[FetchResult]) -> RaftmqError:
     found = task.exception()
     assert isinstance(found, RaftmqError), found
     return found

@@ -98,7 +98,7 @@ class LargeState(Queue):
 
         async def transactions() -> None:
             for epoch in range(count):
-                with host.enlisting(GROUP, SHOP) as enlistment:
+                with host.track_enlistment(GROUP, SHOP) as enlistment:
                     await host.append(GROUP, replace(request(record_of(SHOP, epoch)), enlistment=enlistment), 5_000)
                 await host.end_transaction(GROUP, TransactionEnd(SHOP, epoch + 1, False, 1), 5_000)
 

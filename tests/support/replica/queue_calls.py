@@ -13,12 +13,12 @@ from raftmq.node.partition.leader.append import Ack, AppendRequest
 from raftmq.node.queues import peek as inspection
 from raftmq.node.queues.group_calls import GroupCalls
 from raftmq.node.queues.leader_lookup import LocalQueues
-from raftmq.node.queues.peek import ParkedFilter, Peeked, PeekRequest, RedriveCount, RedriveRequest
+from raftmq.node.queues.peek import ParkedFilter, PeekedRecord, PeekRequest, RedriveCount, RedriveRequest
 from raftmq.node.queues.request_types import (
     DeliveryToken,
     PublishRequest,
-    Received,
     ReceiveRequest,
+    ReceiveResult,
     SettleRequest,
 )
 from tests.support.replica.world import GROUP
@@ -33,7 +33,7 @@ async def ask(queues: LocalQueues, group: QueueGroupRecord, call: Callable[[Grou
 
 async def receive(
     queues: LocalQueues, group: QueueGroupRecord, messages: int = 10, lease_ms: int = 30_000, wait_ms: int = 5_000
-) -> Received:
+) -> ReceiveResult:
     request = ReceiveRequest("w", messages, 1 << 20, lease_ms, wait_ms)
     return await ask(queues, group, lambda leader: leader.receive(request))
 
@@ -64,13 +64,13 @@ async def publish(
 
 async def peek(
     queues: LocalQueues, group: QueueGroupRecord, state: RecordState, offset: int = 0, most: int = 100
-) -> tuple[list[Peeked], Offset | None]:
+) -> tuple[list[PeekedRecord], Offset | None]:
     return await ask(queues, group, lambda leader: inspection.peek(leader, PeekRequest(state, offset, most)))
 
 
 async def unrouted(
     queues: LocalQueues, group: QueueGroupRecord, offset: int = 0, most: int = 100
-) -> tuple[list[Peeked], Offset | None]:
+) -> tuple[list[PeekedRecord], Offset | None]:
     request = PeekRequest(RecordState.PARKED, offset, most, unrouted=True)
     return await ask(queues, group, lambda leader: inspection.peek(leader, request))
 
@@ -88,5 +88,5 @@ async def redrive(
     return await ask(queues, group, lambda leader: inspection.redrive(leader, request))
 
 
-def tokens_of(received: Received) -> list[DeliveryToken]:
+def tokens_of(received: ReceiveResult) -> list[DeliveryToken]:
     return [DeliveryToken(message.lease, message.offset, received.secret) for message in received.deliveries]

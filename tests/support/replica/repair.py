@@ -89,7 +89,7 @@ class Files(Partition, Queues):
 
     def give_up(self, first, last):
         request = cluster_pb2.GiveUpLostRecordsRequest(topic="orders", first_offset=first, last_offset=last)
-        self.checker.histories.of(GROUP).given_up.append(range(first, last + 1))
+        self.checker.histories.for_group(GROUP).given_up.append(range(first, last + 1))
         node = self.up()[0]
         return self.do(node, self.calling("Cluster/GiveUpLostRecords", request, node)).offsets
 

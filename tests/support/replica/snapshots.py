@@ -55,13 +55,13 @@ def parts_for(world: World, source: int) -> list[SnapshotPart]:
     cut = capture_snapshot(group, LogIndex(0))
     assert cut is not None
     entries = store.read_entries(cut.generation, cut.head.first_index, cut.head.meta.index, 1 << 30)
-    return [cut.head, *(SnapshotEntries((entry,)) for entry in entries), *cut.ending()]
+    return [cut.head, *(SnapshotEntries((entry,)) for entry in entries), *cut.state_parts()]
 
 
 def give(world: World, target: int, parts: list[SnapshotPart]) -> None:
     """Deliver the parts of a snapshot to `target`, one by one."""
     for part in parts:
-        world.nodes[NodeId(target)].replicas.installer.take(GROUP, part, lambda: None)
+        world.nodes[NodeId(target)].replicas.installer.accept_part(GROUP, part, lambda: None)
         world.run(10)
 
 

@@ -109,7 +109,7 @@ class Events(ReplicaEvents):
     def snapshot_ordered(self, order: SnapshotFetch) -> None:
         self._world.fetch(self._node, order)
 
-    def group_progressed(self, replica: Replica) -> None:
+    def on_group_progressed(self, replica: Replica) -> None:
         if replica.compaction_state.is_due(replica):
             self._world.fold(self._node, replica)
 
@@ -254,7 +254,7 @@ class World:
         for other in self.nodes.values():
             if other is not node and other.up and (node.number, other.number) not in self.cut:
                 with suppress(RaftmqError):
-                    consent = other.replicas.rebuilder.consent(
+                    consent = other.replicas.rebuilder.allow_rebuild(
                         replica.id, replica.me, replica.newest_term, self.time.tick()
                     )
                     node.replicas.rebuilder.start_over(replica, "damaged", consent, 1 << 40)
@@ -296,7 +296,7 @@ class World:
     def _synced(self, node: Node, made: Round) -> None:
         if made.must_sync:
             node.store.sync()
-        node.replicas.persisted(made)
+        node.replicas.on_persisted(made)
 
     def fold(self, node: Node, replica: Replica) -> None:
         """Compact one slice as a node does in the background. Other events may overtake it."""
@@ -329,7 +329,7 @@ class World:
 
         def ended() -> None:
             parts.clear()  # the source's base may go on
-            target.replicas.installer.ended(order.group)
+            target.replicas.installer.on_transfer_ended(order.group)
 
         def step() -> None:
             broken = {(source.number, target.number), (target.number, source.number)} & self.cut
@@ -339,7 +339,7 @@ class World:
             if not parts:
                 parts.append(self._parts(source, order))
             part = next(parts[0], None)
-            if part is None or target.replicas.installer.take(order.group, part, again):
+            if part is None or target.replicas.installer.accept_part(order.group, part, again):
                 ended()
             elif part is not None:
                 self.parts_taken += 1
@@ -354,7 +354,7 @@ class World:
         cut = None if group is None else capture_snapshot(group, order.from_index)
         if group is None or cut is None:
             return
-        with group.compaction_state.held():
+        with group.compaction_state.pause():
             yield from self._parts_of(source, cut)
 
     def _parts_of(self, source: Node, cut: OutgoingSnapshot) -> Iterator[SnapshotPart]:
@@ -373,7 +373,7 @@ class World:
                 return
             index = LogIndex(entries[-1].index + 1)
             yield SnapshotEntries(tuple(entries))
-        yield from cut.ending()
+        yield from cut.state_parts()
 
     def has_room(self, source: NodeId, target: NodeId, channel: Channel, more: int) -> bool:
         return True

@@ -32,7 +32,7 @@ class Site(FrontEndCluster):
         sim.start()
         sim.expect(
             60_000_000,
-            lambda: [len(core.controller.image.nodes) for core in sim.assemblies] == [size] * size,
+            lambda: [len(core.controller.image.nodes) for core in sim.node_cores] == [size] * size,
             "the cluster did not form",
         )
 

@@ -51,7 +51,7 @@ class Wire:
 
 class Echo(InboundCall):
     def on_message(self, message):
-        self.arrived()
+        self.cancel_arrival_timeout()
         self.answer(message)
 
     def on_end(self, trailers):

@@ -109,7 +109,7 @@ class IdleProxies:
     async def enable(self, names: Sequence[str], enabled: bool) -> None:
         self._done += [f"{'enable' if enabled else 'disable'} {name}" for name in names]
 
-    async def present(self, proxy: str) -> dict[str, Any]:
+    async def active_toxics(self, proxy: str) -> dict[str, Any]:
         return {"listed": {}}
 
 
@@ -231,7 +231,7 @@ async def arena(
                     SimpleNamespace(
                         instances={"worker": [worker_processes.workers[WORKER]]},
                         note_kill=lambda _: None,
-                        seem_detached=list,
+                        detached_consumers=list,
                     ),
                 ),
             ),

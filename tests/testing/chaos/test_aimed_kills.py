@@ -26,7 +26,7 @@ from raftmq.testing.chaos.application.traced_node import Tracer
 from raftmq.testing.chaos.application.triggers import MessageEvent, Trigger, TriggerFiles
 from raftmq.testing.chaos.experiment import Experiment, parse
 from raftmq.testing.chaos.faults.application import KillAtMomentFault
-from raftmq.testing.chaos.faults.processes import stopped
+from raftmq.testing.chaos.faults.processes import wait_until_stopped
 from raftmq.testing.chaos.proxies import Proxies
 from raftmq.testing.chaos.verdict import Level
 from raftmq.testing.cluster_launcher import HOST, free_ports
@@ -86,7 +86,7 @@ async def test_chaos_trigger_stops_a_consumer_only_once_and_only_on_the_configur
     assert scene.first.observe(scene.worker, "acknowledged", message_7(group="audit")) is None
     assert scene.first.observe(scene.worker, "acknowledged", message_7()) == trigger
     assert scene.second.observe(scene.worker, "acknowledged", message_7()) is None
-    assert await stopped({"worker": scene.pid}) == {"worker": "T"}
+    assert await wait_until_stopped({"worker": scene.pid}) == {"worker": "T"}
     assert [event.fired for event in scene.files.events()] == [None, None, None, "acknowledged", None]
 
 

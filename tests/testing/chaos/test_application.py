@@ -16,12 +16,12 @@ from raftmq.testing.chaos import topology
 from raftmq.testing.chaos.application import process_runner
 from raftmq.testing.chaos.application.process_runner import ApplicationProcess, Environment
 from raftmq.testing.chaos.experiment import ClusterPlan, Experiment, ExperimentError, load, parse
-from raftmq.testing.chaos.faults.base import until
-from raftmq.testing.chaos.faults.processes import stopped
+from raftmq.testing.chaos.faults.base import poll_until
+from raftmq.testing.chaos.faults.processes import wait_until_stopped
 from raftmq.testing.chaos.report import page, summary
 from raftmq.testing.chaos.verdict import Level, Verdict, judge
 from raftmq.testing.history.history import History
-from raftmq.testing.history.jsonl_recorder import Recorder, of
+from raftmq.testing.history.jsonl_recorder import Recorder, from_events
 from raftmq.testing.history.properties import all_checks
 from raftmq.testing.history.properties.recovery_limits import Bounds
 from tests.support.chaos.verdict import FIRED
@@ -64,7 +64,7 @@ def recorded(*more: Event, resumes_at: int = 5) -> History:
         process(60, "checked", "check", status=0),
         *more,
     ]
-    return of(sorted(events, key=lambda event: event["t"]))
+    return from_events(sorted(events, key=lambda event: event["t"]))
 
 
 def verdict(events: History) -> Verdict:
@@ -122,7 +122,7 @@ def test_chaos_run_is_invalid_if_the_users_application_only_dead_letters_its_mes
     found = verdict(recorded(progress(50, 9, 0, dead_letters=9, retries=3)))
     assert found.level is Level.INVALID
     assert re.search(r"the application processed only .* messages of queue tasks,", " ".join(found.reasons))
-    wait, sentence = (one for one in summary.sentences(found.figures) if "queue tasks" in one)
+    wait, sentence = (one for one in summary.describe_statistics(found.figures) if "queue tasks" in one)
     assert found.figures["waits"][0]["purpose"] in wait
     assert ("9 dead letters" in sentence, "3 reported failures" in sentence) == (True, True)
 
@@ -216,17 +216,17 @@ async def test_chaos_app_pause_and_kill_reach_child_processes_and_the_app_can_be
 ) -> None:
     worker = ApplicationProcess("worker.1", ["sh", "-c", script], environment)
     worker.start()
-    printed = asyncio.create_task(worker.printed("ready"))
+    printed = asyncio.create_task(worker.wait_for_output("ready"))
     supervising = asyncio.create_task(worker.supervise(restart=False))
     try:
         await printed
         child = int(worker.last_lines[-1].split()[1])
         worker.pause()
-        assert await stopped({"child": child}) == {"child": "T"}
+        assert await wait_until_stopped({"child": child}) == {"child": "T"}
         await worker.kill()
-        assert await until(lambda: not is_alive(child), 60)
+        assert await poll_until(lambda: not is_alive(child), 60)
         worker.revive()
-        await worker.printed("ready")
+        await worker.wait_for_output("ready")
         assert not worker.has_crashed
     finally:
         await worker.stop()

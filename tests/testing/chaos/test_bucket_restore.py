@@ -11,11 +11,11 @@ import pytest
 
 from raftmq.cli.local_cluster import LocalCluster
 from raftmq.testing.chaos import bucket_restore
-from raftmq.testing.chaos.bucket_restore import RECORDS_PER_TRANSACTION, History
+from raftmq.testing.chaos.bucket_restore import RECORDS_PER_TRANSACTION, RestoreHistory
 from raftmq.testing.seaweedfs import NOT_INSTALLED, find_weed
 
 WHOLE = [b"0.%d" % position for position in range(RECORDS_PER_TRANSACTION)]
-GOOD = History(committed={0: 10, 2: 99}, aborted={1}, received=set(WHOLE), lost_at=100, restored=WHOLE)
+GOOD = RestoreHistory(committed={0: 10, 2: 99}, aborted={1}, received=set(WHOLE), lost_at=100, restored=WHOLE)
 
 
 @pytest.mark.parametrize(

@@ -32,7 +32,7 @@ from raftmq.testing.chaos.live_view import View
 from raftmq.testing.chaos.report import page
 from raftmq.testing.chaos.verdict import FAULTS_FILE, REPORT_FILE, VERDICT_FILE, Level, Verdict, judge_folder
 from raftmq.testing.history.jsonl_recorder import Recorder
-from raftmq.testing.load.tasks import in_background
+from raftmq.testing.load.tasks import run_in_background
 from tests.testing.chaos import fake_arena
 
 pytestmark = pytest.mark.extended
@@ -156,7 +156,7 @@ async def test_chaos_faults_run_concurrently_unless_the_experiment_sets_one_at_a
         run = FaultScheduler(plan, 1, arena, Recorder(tmp_path / "history"), View(Console(quiet=True), "x"), [])
         occurrence = Occurrence(0, 0, Kill(fault="kill", at=0, target=1))
         began = asyncio.get_running_loop().time()
-        await asyncio.gather(*(run._occur(occurrence, began) for _ in range(2)))
+        await asyncio.gather(*(run._run_occurrence(occurrence, began) for _ in range(2)))
     assert [step.split()[0] for step in done[:3]] == order.split()
 
 
@@ -194,7 +194,7 @@ async def test_faults_that_take_turns_leave_regular_gaps_for_the_samples_of_grow
     run._run_fault = run_fault
     monkeypatch.setattr(asyncio, "sleep", sleep)
     for _ in range(10):
-        await run._occur(Occurrence(0, 0, plan.faults[0]), began=0)
+        await run._run_occurrence(Occurrence(0, 0, plan.faults[0]), began=0)
     gaps = [after["injected_s"] - before["healed_s"] for before, after in pairwise(run.log)]
     assert gaps == [CALM_S if number in paused else 1 for number in range(1, 10)]
 
@@ -213,7 +213,7 @@ async def test_node_that_stops_for_a_full_disk_after_the_fault_is_restarted(tmp_
     (log := tmp_path / "log").write_text(f"a write failed: {os.strerror(error)}\n")
     processes = SimpleNamespace(nodes=[1], exit_status=lambda _: status, log_file=lambda _: log, start=mock.AsyncMock())
     run = engine._Run(plan, None, SimpleNamespace(processes=processes), None, SimpleNamespace(active=active), [])
-    async with in_background(run._supervisors()):
+    async with run_in_background(run._supervisors()):
         await asyncio.sleep(0)
     assert processes.start.await_count == restarts
 
@@ -243,7 +243,7 @@ async def test_repeating_chaos_fault_delayed_past_its_end_time_still_runs_exactl
     async with fake_arena.arena(tmp_path) as (arena, _):
         run = FaultScheduler(plan, 1, arena, Recorder(tmp_path / "history"), View(Console(quiet=True), "x"), [])
         for _attempt in range(2):
-            await run._occur(Occurrence(0, 0, plan.faults[0]), began=asyncio.get_running_loop().time() - 60)
+            await run._run_occurrence(Occurrence(0, 0, plan.faults[0]), began=asyncio.get_running_loop().time() - 60)
     (entry,) = run.log
     assert entry["began_late_s"] >= 60
 

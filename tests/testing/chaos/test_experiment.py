@@ -205,7 +205,7 @@ def test_experiment_cluster_copies_the_settings_of_a_config_file() -> None:
     node = "{{id: {0}, client_port: 10{0}, peer_port: 20{0}, http_port: 30{0}, data: n{0}}}"
     config = config_of(CONFIG.format(nodes=", ".join(node.format(i) for i in range(1, 6))), source="cluster.yml")
     plan = parse(MINIMAL, source="x")
-    like = experiment.changed(plan, {"cluster": plan.cluster.like(config).model_dump()}).cluster
+    like = experiment.with_changes(plan, {"cluster": plan.cluster.from_cluster_file(config).model_dump()}).cluster
     assert (like.nodes, like.partitions, like.replicas, like.min_in_sync) == (5, 6, 5, 4)
     built = topology.build(like, Path("x"), proxied=False).config
     assert (built.defaults, built.limits, built.timeouts) == (config.defaults, config.limits, config.timeouts)
@@ -214,6 +214,6 @@ def test_experiment_cluster_copies_the_settings_of_a_config_file() -> None:
 def test_experiment_settings_override_those_of_the_config_file() -> None:
     config = config_of(Path("cluster.yml").read_text(), source="cluster.yml")
     plan = parse(MINIMAL + "cluster: {replicas: 1, snapshot_bytes_per_s: 20000}", source="x")
-    like = plan.cluster.like(config)
+    like = plan.cluster.from_cluster_file(config)
     assert (like.partitions, like.replicas, like.min_in_sync) == (config.defaults.partitions, 1, None)
     assert topology.build(like, Path("x"), proxied=False).config.limits.snapshot_bytes_per_s == 20_000

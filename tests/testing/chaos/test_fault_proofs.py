@@ -87,7 +87,7 @@ BARE: list[dict[str, Any]] = [
 
 def of(plan: dict[str, Any], arena: RunContext) -> Fault[Any]:
     checked = PLAN.validate_python({"at": 1, "lasts": 0} | plan)
-    return faults.kind(checked, arena.means)(checked, arena)
+    return faults.fault_class(checked, arena.means)(checked, arena)
 
 
 async def once(fault: Fault[Any]) -> None:
@@ -216,7 +216,7 @@ def test_every_chaos_fault_type_has_a_test_for_the_case_that_it_has_no_effect() 
         *faults._WITHOUT_DISKS.values(),
     }
     tried = {
-        faults.kind(PLAN.validate_python({"at": 1} | plan), means)
+        faults.fault_class(PLAN.validate_python({"at": 1} | plan), means)
         for plans, means in (
             (PROXIED, Capabilities()),
             (BARE, Capabilities(why_no_proxies="none", why_no_disks="no root")),

@@ -188,7 +188,7 @@ async def test_peer_fault_injector_leaves_rpcs_unanswered_when_dropping_requests
         asked.append(request.from_node)
         return peer_pb2.ForwardResponse()
 
-    forward = layer.answers(answer, lambda request: request.from_node)
+    forward = layer.wrap_handler(answer, lambda request: request.from_node)
 
     async def call(node: int) -> asyncio.Task[Any]:
         task = asyncio.ensure_future(forward(peer_pb2.ForwardRequest(from_node=node)))

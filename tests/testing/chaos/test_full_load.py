@@ -21,7 +21,7 @@ from raftmq.testing.chaos.workloads.produce_consume import ProducerLoop
 from raftmq.testing.chaos.workloads.runner import WorkloadRunner
 from raftmq.testing.chaos.workloads.shared_state import Load
 from raftmq.testing.history.history import FAR
-from raftmq.testing.history.jsonl_recorder import Recorder, of
+from raftmq.testing.history.jsonl_recorder import Recorder, from_events
 from raftmq.testing.load.processes import LoadError, Signals
 from tests.testing.chaos import short_runs
 from tests.testing.history.events import client, final, history, poll, run, send
@@ -55,9 +55,9 @@ def test_chaos_produce_workload_rejects_a_topic_name_reserved_by_the_engine() ->
 def test_chaos_load_at_3x_max_throughput_triples_the_send_rate_and_the_in_flight_request_limit() -> None:
     pace = MeasuredRate(3)
     window = pace.window(10)
-    assert (pace.offered, pace.expected) == (math.inf, 0)
+    assert (pace.offered_rate, pace.expected_rate) == (math.inf, 0)
     pace.capacity = 100
-    assert (pace.offered, pace.expected) == (300, 100)
+    assert (pace.offered_rate, pace.expected_rate) == (300, 100)
     assert pace.window(10) >= 3 * window
 
 
@@ -81,7 +81,7 @@ async def test_chaos_producer_waits_for_a_stuck_partition_only_while_measuring_f
     producer = ProducerLoop(Produce(workload="produce", rate="max", batch=2), load, "producer")
     async for count in producer._batches_due():
         for _ in range(count):
-            await producer._hand_in(cast(Any, HalfAvailable()), "producer")
+            await producer._send_or_skip_batch(cast(Any, HalfAvailable()), "producer")
         if (tries := tries + count) > 12 * pace.window(2):
             load.stopping.set()
     assert sent[0] == pace.window(2)
@@ -98,7 +98,7 @@ async def test_chaos_throughput_measurement_is_retried_if_far_below_the_previous
 
 
 def test_chaos_history_lookup_table_stays_small_when_the_produced_values_are_sparse_integers() -> None:
-    events = of(history(client("a"), send(1, 7 * FAR + 2, 3, t=1, until=2)))
+    events = from_events(history(client("a"), send(1, 7 * FAR + 2, 3, t=1, until=2)))
     assert [events.sent_row(value) for value in (7 * FAR + 2, 3, 7 * FAR + 3, FAR + 2, -1)] == [0, 1, -1, -1, -1]
     assert sum(map(len, events.row_of.values())) == 7
 
@@ -125,7 +125,7 @@ async def test_killed_chaos_load_generator_process_raises_an_error_with_its_exit
     try:
         await workloads.add("idle", 0, print)
         await workloads._processes[0][0].ready()
-        own, other = await workloads.each(process_id)
+        own, other = await workloads.run_in_each(process_id)
         assert own == os.getpid() != other
         os.kill(other, signal.SIGKILL)
         with pytest.raises(LoadError, match="-9"):

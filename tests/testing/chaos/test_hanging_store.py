@@ -4,9 +4,9 @@ from dataclasses import replace
 
 import pytest
 
-from raftmq.testing.chaos.hanging_store import History
+from raftmq.testing.chaos.hanging_store import HangingStoreHistory
 
-SOUND = History(acknowledged=[0, 1], deliveries=[(0, 1), (1, 1)], read=[0, 1])
+SOUND = HangingStoreHistory(acknowledged=[0, 1], deliveries=[(0, 1), (1, 1)], read=[0, 1])
 
 
 @pytest.mark.parametrize(

@@ -12,5 +12,5 @@ def test_chaos_history_stores_offset_minus_1_for_a_kafka_produce_acked_without_a
     settled = []
     recorder = SimpleNamespace(settle=lambda *_, offset: settled.append(offset))
     producer = SimpleNamespace(load=SimpleNamespace(recorder=recorder))
-    _ProducerLoop._delivered(producer, 1, None, SimpleNamespace(offset=lambda: reported))
+    _ProducerLoop._on_delivery(producer, 1, None, SimpleNamespace(offset=lambda: reported))
     assert settled == [recorded]

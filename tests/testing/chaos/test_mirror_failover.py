@@ -13,12 +13,12 @@ import pytest
 from raftmq.cli.local_cluster import LocalCluster
 from raftmq.sim import Cluster
 from raftmq.testing.chaos import failover_routing, mirror_failover, proxies
-from raftmq.testing.chaos.mirror_failover import History
+from raftmq.testing.chaos.mirror_failover import FailoverHistory
 
 pytestmark = pytest.mark.extended
 
 COPIED = {(0, 0): b"a", (0, 2): b"b", (0, 3): b"c"}
-GOOD = History(
+GOOD = FailoverHistory(
     consumed={(0, 0): b"a", (0, 2): b"b"},
     worked={(0, 0)},
     copied=COPIED,

@@ -43,7 +43,7 @@ def test_single_link_network_partition_affects_only_one_pair_of_nodes() -> None:
 
 def disconnected_pairs(shape: str, nodes: int) -> set[frozenset[int]]:
     """Return the pairs of nodes that are cut off from each other when the target is node 1."""
-    pairs = network.silences(cut(shape), 1, range(2, nodes + 1))
+    pairs = network.silenced_links(cut(shape), 1, range(2, nodes + 1))
     assert {(b, a) for a, b in pairs} == set(pairs)
     return {frozenset(pair) for pair in pairs}
 
@@ -70,10 +70,10 @@ def test_network_partition_between_a_node_and_its_clients_leaves_peer_links_inta
 
 
 def test_network_partitions_that_drop_or_buffer_traffic_use_different_toxiproxy_toxics() -> None:
-    assert {(t.type, *t.attributes.items()) for t in network.cutting(cut("isolate"), 1, [2])} == {
+    assert {(t.type, *t.attributes.items()) for t in network.cut_toxics(cut("isolate"), 1, [2])} == {
         ("timeout", ("timeout", 0))
     }
-    assert {t.type for t in network.cutting(cut("isolate", "hold"), 1, [2])} == {HOLD}
+    assert {t.type for t in network.cut_toxics(cut("isolate", "hold"), 1, [2])} == {HOLD}
 
 
 @pytest.mark.parametrize(("where", "proxies"), [("peers", 6), ("target", 4), ("clients", 3)])
@@ -81,7 +81,7 @@ def test_network_degradation_fault_adds_toxiproxy_toxics_in_both_directions_of_e
     where: str, proxies: int
 ) -> None:
     plan = Disturb.model_validate({"fault": "disturb", "toxic": "slicer", "links": where, "at": 1})
-    toxics = network.disturbing(plan, 1, [1, 2, 3])
+    toxics = network.disturbance_toxics(plan, 1, [1, 2, 3])
     assert len({t.proxy for t in toxics}) == proxies
     assert len(toxics) == len({(t.proxy, t.name) for t in toxics}) == 2 * proxies
 
@@ -147,44 +147,44 @@ async def served(answer: bytes, *, close: bool) -> AsyncIterator[int]:
 
 async def test_chaos_link_probe_reports_a_reply_to_its_ping() -> None:
     async with served(b"settings" + proxy_probe.PONG, close=False) as port:
-        seen = await proxy_probe.look(port, 5)
+        seen = await proxy_probe.probe_port(port, 5)
     assert (seen.connected, seen.pongs, seen.ended) == (True, 1, "")
     assert seen.answered_ms is not None
 
 
 async def test_chaos_link_probe_reports_a_connection_that_stays_open_but_never_replies() -> None:
     async with served(b"", close=False) as port:
-        seen = await proxy_probe.look(port, 0.2)
+        seen = await proxy_probe.probe_port(port, 0.2)
     assert (seen.connected, seen.answered_ms, seen.ended) == (True, None, "")
 
 
 async def test_chaos_link_probe_does_not_count_unrelated_bytes_as_a_ping_reply() -> None:
     async with served(b"settings", close=False) as port:
-        seen = await proxy_probe.look(port, 0.2)
+        seen = await proxy_probe.probe_port(port, 0.2)
     assert (seen.bytes, seen.answered_ms) == (8, None)
 
 
 async def test_chaos_link_probe_reports_a_closed_connection() -> None:
     async with served(b"he", close=True) as port:
-        seen = await proxy_probe.look(port, 5, pings=1)
+        seen = await proxy_probe.probe_port(port, 5, pings=1)
     assert seen.bytes <= 2
     assert seen.ended in ("closed", "reset")
 
 
 async def test_chaos_link_probe_reports_a_refused_connection() -> None:
     (port,) = free_ports(1)
-    assert (await proxy_probe.look(port, 5)).ended == "refused"
+    assert (await proxy_probe.probe_port(port, 5)).ended == "refused"
 
 
 async def test_slow_link_responds_to_the_probe_before_a_fault_and_is_not_taken_for_a_cut_one(monkeypatch) -> None:
     async def look(port, seconds, **_options):
         assert port == 1, "only gRPC responds to the probe"
-        return proxy_probe.Seen(connected=True, answered_ms=2_000 if seconds > 2 else None)
+        return proxy_probe.ProbeObservation(connected=True, answered_ms=2_000 if seconds > 2 else None)
 
-    monkeypatch.setattr(proxy_probe, "look", look)
+    monkeypatch.setattr(proxy_probe, "probe_port", look)
     ports = {"clients-1": 1, "kafka-1": 2, "amqp-1": 3, "sqs-1": 4}
     arena = SimpleNamespace(proxies=SimpleNamespace(listen=ports), topology=SimpleNamespace(tls=None))
-    port, before = await network.answering(arena, ports, pings=1)
+    port, before = await network.probe_until_answered(arena, ports, pings=1)
     assert before.answered_ms == (await look(port, network.silence_s(before))).answered_ms == 2_000
 
 
@@ -192,8 +192,8 @@ async def test_slow_link_responds_to_the_probe_before_a_fault_and_is_not_taken_f
 @pytest.mark.parametrize("done_ms", [None, 1_400])
 def test_unfinished_probe_proves_a_toxic_only_if_it_finished_before_in_half_the_time(toxic, attributes, done_ms):
     fault = SimpleNamespace(plan=SimpleNamespace(toxic=toxic, attributes=attributes))
-    before = proxy_probe.Seen(answered_ms=10, done_ms=done_ms, bytes=34_000)
-    during = proxy_probe.Seen(answered_ms=10)
+    before = proxy_probe.ProbeObservation(answered_ms=10, done_ms=done_ms, bytes=34_000)
+    during = proxy_probe.ProbeObservation(answered_ms=10)
     assert network.DisturbFault._shows_effect(fault, before, during) == (done_ms is not None)
     assert network.silence_s(before) >= 2 * (done_ms or 0) / 1000
 
@@ -201,7 +201,7 @@ def test_unfinished_probe_proves_a_toxic_only_if_it_finished_before_in_half_the_
 @pytest.mark.parametrize(("toxic", "attributes"), [("bandwidth", {"rate": 10_000_000}), ("latency", {"latency": 1})])
 def test_slower_probe_does_not_prove_a_toxic_that_is_too_weak_to_be_its_cause(toxic, attributes):
     fault = SimpleNamespace(plan=SimpleNamespace(toxic=toxic, attributes=attributes))
-    before, during = (proxy_probe.Seen(answered_ms=ms, done_ms=ms, bytes=34_000) for ms in (265, 368))
+    before, during = (proxy_probe.ProbeObservation(answered_ms=ms, done_ms=ms, bytes=34_000) for ms in (265, 368))
     assert not network.DisturbFault._shows_effect(fault, before, during)
 
 

@@ -10,7 +10,7 @@ import pytest
 from raftmq.node.storage.sync_checkpoint import read_marker
 from raftmq.testing.chaos import shim
 from raftmq.testing.chaos.shim import Shim
-from raftmq.testing.chaos.shim.power_loss import Synced
+from raftmq.testing.chaos.shim.power_loss import SyncTable
 from tests.support.chaos.shim import library, process, run_with
 
 pytestmark = pytest.mark.extended
@@ -31,7 +31,7 @@ def data(tmp_path: Path) -> Path:
 
 
 @pytest.fixture
-def table(cells: Shim) -> Synced:
+def table(cells: Shim) -> SyncTable:
     assert cells.synced is not None
     return cells.synced
 
@@ -40,48 +40,48 @@ def opened(path: Path, flags: str = RDWR) -> str:
     return f"import os\nf = os.open('{path}', {flags})\n"
 
 
-def test_power_loss_discards_bytes_appended_after_the_last_sync(cells: Shim, table: Synced, data: Path) -> None:
+def test_power_loss_discards_bytes_appended_after_the_last_sync(cells: Shim, table: SyncTable, data: Path) -> None:
     log = data / "db/000004.log"
     run_with(cells, opened(log) + "os.write(f, b'kept'); os.fdatasync(f); os.write(f, b'lost'); os.write(f, b'too')")
     assert log.read_text() == "keptlosttoo"
-    assert table.unsynced(data) == {log: 7}
-    assert table.take_back(data) == {log: 7}
+    assert table.unsynced_bytes(data) == {log: 7}
+    assert table.roll_back_unsynced(data) == {log: 7}
     assert log.read_text() == "kept"
-    assert table.take_back(data) == {}
+    assert table.roll_back_unsynced(data) == {}
 
 
 @pytest.mark.parametrize("sync", ["fsync", "fdatasync"])
-def test_power_loss_keeps_synced_bytes(cells: Shim, table: Synced, data: Path, sync: str) -> None:
+def test_power_loss_keeps_synced_bytes(cells: Shim, table: SyncTable, data: Path, sync: str) -> None:
     run_with(cells, opened(data / "db/1.sst") + f"os.write(f, b'all of it'); os.{sync}(f)")
-    assert table.take_back(data) == {}
+    assert table.roll_back_unsynced(data) == {}
     assert (data / "db/1.sst").read_text() == "all of it"
 
 
-def test_power_loss_discards_writes_whose_sync_failed_or_never_ran(cells: Shim, table: Synced, data: Path) -> None:
+def test_power_loss_discards_writes_whose_sync_failed_or_never_ran(cells: Shim, table: SyncTable, data: Path) -> None:
     cells[shim.FAIL_SYNCS] = 1
     cells[shim.DIE_BEFORE_SYNC] = 1
     code = "os.write(f, b'lost')\ntry: os.fsync(f)\nexcept OSError: os.write(f, b'!'); os.fsync(f)"
     assert process(cells, opened(data / "db/1.log") + code).returncode == -signal.SIGKILL
-    assert table.take_back(data) == {data / "db/1.log": 5}
+    assert table.roll_back_unsynced(data) == {data / "db/1.log": 5}
 
 
-def test_power_loss_reverts_unsynced_overwrites(cells: Shim, table: Synced, data: Path) -> None:
+def test_power_loss_reverts_unsynced_overwrites(cells: Shim, table: SyncTable, data: Path) -> None:
     code = (
         "os.pwrite(f, b'abcdefgh', 0); os.fsync(f); os.pwrite(f, b'XY', 2); os.pwrite(f, b'ZZ', 3); os.lseek(f, 6, 0); "
         "os.write(f, b'GHIJ')"
     )
     run_with(cells, opened(data / "marker") + code)
     assert (data / "marker").read_text() == "abXZZfGHIJ"
-    assert table.take_back(data) == {data / "marker": 2 + 2 + 2 + 2}
+    assert table.roll_back_unsynced(data) == {data / "marker": 2 + 2 + 2 + 2}
     assert (data / "marker").read_text() == "abcdefgh"
     assert cells[shim.NOT_KEPT] == 0
 
 
-def test_power_loss_keeps_synced_overwrites(cells: Shim, table: Synced, data: Path) -> None:
+def test_power_loss_keeps_synced_overwrites(cells: Shim, table: SyncTable, data: Path) -> None:
     run_with(
         cells, opened(data / "marker") + "os.pwrite(f, b'abcd', 0); os.fsync(f); os.pwrite(f, b'XY', 0); os.fsync(f)"
     )
-    assert table.take_back(data) == {}
+    assert table.roll_back_unsynced(data) == {}
     assert (data / "marker").read_text() == "XYcd"
 
 
@@ -96,34 +96,34 @@ def test_power_loss_simulator_counts_unsynced_overwrites_whose_old_bytes_it_coul
 
 
 def test_simulated_power_loss_discards_unsynced_bytes_of_a_file_renamed_by_an_earlier_process(
-    cells: Shim, table: Synced, data: Path
+    cells: Shim, table: SyncTable, data: Path
 ) -> None:
     run_with(cells, opened(data / "new") + f"os.write(f, b'kept'); os.fsync(f); os.rename('{data}/new', '{data}/now')")
     run_with(cells, opened(data / "now", "os.O_RDWR | os.O_APPEND") + "os.writev(f, [b'lo', b'st'])")
-    assert table.take_back(data) == {data / "now": 4}
+    assert table.roll_back_unsynced(data) == {data / "now": 4}
     assert (data / "now").read_text() == "kept"
 
 
 def test_simulated_power_loss_leaves_a_file_empty_if_it_was_truncated_and_rewritten_without_a_sync(
-    cells: Shim, table: Synced, data: Path
+    cells: Shim, table: SyncTable, data: Path
 ) -> None:
     code = (
         "os.write(f, b'synced and long'); os.fsync(f); os.pwrite(f, b'S', 0); os.ftruncate(f, 0); "
         "os.lseek(f, 0, 0); os.write(f, b'new')"
     )
     run_with(cells, opened(data / "db/1.log") + code)
-    assert table.take_back(data) == {data / "db/1.log": 3}
+    assert table.roll_back_unsynced(data) == {data / "db/1.log": 3}
     assert (data / "db/1.log").read_text() == ""
 
 
-def test_power_loss_keeps_the_contents_of_a_preexisting_file(cells: Shim, table: Synced, data: Path) -> None:
+def test_power_loss_keeps_the_contents_of_a_preexisting_file(cells: Shim, table: SyncTable, data: Path) -> None:
     (data / "old").write_text("old")
     run_with(cells, opened(data / "old", "os.O_WRONLY | os.O_APPEND") + "os.write(f, b'lost')")
-    table.take_back(data)
+    table.roll_back_unsynced(data)
     assert (data / "old").read_text() == "old"
 
 
-def test_power_loss_tracks_files_written_by_concurrent_threads(cells: Shim, table: Synced, data: Path) -> None:
+def test_power_loss_tracks_files_written_by_concurrent_threads(cells: Shim, table: SyncTable, data: Path) -> None:
     code = f"""
 import os, threading
 def work(name):
@@ -136,11 +136,11 @@ threads = [threading.Thread(target=work, args=(name,)) for name in 'abcd']
 [one.join() for one in threads]
 """
     run_with(cells, code)
-    assert table.take_back(data) == {data / name: 1 for name in "abcd"}
+    assert table.roll_back_unsynced(data) == {data / name: 1 for name in "abcd"}
 
 
 def test_simulated_power_loss_reverts_an_unsynced_update_of_the_wal_sync_checkpoint_file(
-    cells: Shim, table: Synced, data: Path
+    cells: Shim, table: SyncTable, data: Path
 ) -> None:
     code = (
         f"import sys; sys.path.insert(0, '{Path(__file__).parents[3]}')\n"
@@ -150,5 +150,5 @@ def test_simulated_power_loss_reverts_an_unsynced_update_of_the_wal_sync_checkpo
     )
     run_with(cells, code)
     assert read_marker(data / "marker")[1].sequence == 9
-    assert sum(table.take_back(data).values()) > 0
+    assert sum(table.roll_back_unsynced(data).values()) > 0
     assert read_marker(data / "marker")[1].sequence == 5

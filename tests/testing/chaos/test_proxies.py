@@ -65,12 +65,12 @@ async def test_toxiproxy_toxic_that_buffers_traffic_can_be_removed_after_its_con
     await writer.drain()
     writer.transport.abort()
     await proxies.remove(held)
-    assert await proxies.present("echo") == {}
+    assert await proxies.active_toxics("echo") == {}
     _, another = await connected(proxies)
     another.close()
 
 
 async def test_black_hole_proxy_passes_no_bytes(proxies: Proxies) -> None:
     await proxies.add([Toxic("echo", "timeout", "upstream", {"timeout": 0})])
-    seen = await proxy_probe.look(proxies.listen["echo"], 0.2)
+    seen = await proxy_probe.probe_port(proxies.listen["echo"], 0.2)
     assert (seen.connected, seen.bytes) == (True, 0)

@@ -18,7 +18,7 @@ from raftmq.testing.chaos.fault_targets import Capabilities, NotAsPlanned, RunCo
 from raftmq.testing.chaos.faults import network, proxy_probe
 from raftmq.testing.chaos.raft_roles import RoleProof, Roles
 from raftmq.testing.chaos.verdict import Level, Verdict, judge
-from raftmq.testing.history.jsonl_recorder import of
+from raftmq.testing.history.jsonl_recorder import from_events
 from tests.support.chaos.verdict import FIRED, TEXT
 from tests.testing.chaos import fake_arena
 from tests.testing.history.events import good, history
@@ -99,7 +99,7 @@ def nodes(tmp_path: Path) -> Nodes:
 
 def verdict(proof: RoleProof) -> Verdict:
     entry = FIRED | {"role": proof.role, "role_proof": proof.model_dump(mode="json")}
-    return judge(parse(TEXT, source="x"), of(history(*good())), [entry])
+    return judge(parse(TEXT, source="x"), from_events(history(*good())), [entry])
 
 
 @pytest.mark.parametrize(
@@ -133,9 +133,9 @@ def test_fault_is_not_injected_if_no_node_has_the_target_role(nodes: Nodes, role
 def test_chaos_run_no_longer_treats_a_node_as_leader_once_its_process_exits_or_restarts(nodes: Nodes) -> None:
     for pid in (None, 999):  # the node is down, and then its next process has not logged anything yet
         nodes.pids[2] = pid
-        assert nodes.arena.roles.now("records/0").leader is None
+        assert nodes.arena.roles.current_leadership("records/0").leader is None
     nodes.start(2)
-    assert nodes.arena.roles.now("records/0").leader is None
+    assert nodes.arena.roles.current_leadership("records/0").leader is None
 
 
 @pytest.mark.parametrize("role", GROUP_OF_ROLE)
@@ -143,7 +143,7 @@ def test_chaos_run_is_invalid_if_the_targeted_leader_was_replaced_before_the_fau
     proof = nodes.aim(role)
     (successor, *_) = set(nodes.nodes) - set(proof.nodes)
     nodes.log(successor, "began", GROUP_OF_ROLE[role], 2)
-    proof.seen = nodes.arena.roles.now(proof.seen.partition)
+    proof.seen = nodes.arena.roles.current_leadership(proof.seen.partition)
     found = verdict(proof)
     assert found.level is Level.INVALID
     assert f"was hit, but {proof.seen}" in found.reasons[0]
@@ -169,7 +169,7 @@ def test_chaos_run_reads_a_killed_nodes_own_log_to_tell_whether_it_was_still_lea
 
 
 def test_chaos_run_is_invalid_without_evidence_that_a_leader_fault_hit_the_leader() -> None:
-    found = judge(parse(TEXT, source="x"), of(history(*good())), [FIRED | {"role": "leader"}])
+    found = judge(parse(TEXT, source="x"), from_events(history(*good())), [FIRED | {"role": "leader"}])
     assert found.level is Level.INVALID
     assert "no evidence that the target had the role 'leader'" in found.reasons[0]
 
@@ -195,13 +195,13 @@ async def test_chaos_run_is_invalid_if_the_leader_changes_while_a_network_fault_
 ) -> None:
     async with fake_arena.arena(tmp_path) as (world, _):
 
-        async def elect(*_arguments: Any, **_named: Any) -> tuple[int, proxy_probe.Seen]:
+        async def elect(*_arguments: Any, **_named: Any) -> tuple[int, proxy_probe.ProbeObservation]:
             world.processes.log_file(NodeId(2)).write_text("event='leadership began' group=1 term=2\n")
-            return world.proxies.listen["1-2"], proxy_probe.Seen()  # type: ignore[union-attr]
+            return world.proxies.listen["1-2"], proxy_probe.ProbeObservation()  # type: ignore[union-attr]
 
-        monkeypatch.setattr(network, "answering", elect)
+        monkeypatch.setattr(network, "probe_until_answered", elect)
         checked = TypeAdapter(FaultPlan).validate_python(plan | {"at": 1})
-        fault = faults.kind(checked, world.means)(checked, world)
+        fault = faults.fault_class(checked, world.means)(checked, world)
         await fault.inject()
         await fault.heal()
     assert fault.proof.role is not None
@@ -225,6 +225,6 @@ def test_chaos_run_is_invalid_if_a_configured_workload_left_no_operations_for_it
     workload: str, brought: str
 ) -> None:
     plan = parse(TEXT + f"cluster: {{partitions: 1}}\nworkloads: [{{workload: {workload}}}]", source="x")
-    found = judge(plan, of(history(*good())), [FIRED])
+    found = judge(plan, from_events(history(*good())), [FIRED])
     assert found.level is Level.INVALID
     assert brought in found.reasons[0].removeprefix("there was nothing to examine for ").split(", ")

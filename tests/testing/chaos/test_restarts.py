@@ -12,7 +12,7 @@ import pytest
 from raftmq.common.ids import NodeId
 from raftmq.errors import ClusterTooOld
 from raftmq.testing.chaos.fault_schema import RollingRestart, Upgrade
-from raftmq.testing.chaos.faults.processes import RollingRestartFault, handed_over
+from raftmq.testing.chaos.faults.processes import RollingRestartFault, handover_counts
 from raftmq.testing.chaos.faults.upgrade import UpgradeFault
 from raftmq.testing.chaos.topology import Launcher
 from tests.testing.chaos import fake_arena
@@ -31,24 +31,27 @@ def ended(group: int) -> str:
 
 
 def test_rolling_restart_counts_leaderships_ended_during_shutdown_as_transferred() -> None:
-    assert handed_over(log("'starting' version='1'", began(0), began(1), "'stopping'", ended(1), ended(0))) == (2, 0)
+    assert handover_counts(log("'starting' version='1'", began(0), began(1), "'stopping'", ended(1), ended(0))) == (
+        2,
+        0,
+    )
 
 
 def test_rolling_restart_does_not_count_a_leadership_kept_until_exit_as_transferred() -> None:
-    assert handed_over(log("'starting'", began(0), began(1), "'stopping'", ended(1), "'stopped'")) == (2, 1)
+    assert handover_counts(log("'starting'", began(0), began(1), "'stopping'", ended(1), "'stopped'")) == (2, 1)
 
 
 def test_rolling_restart_does_not_count_a_leadership_that_ended_before_shutdown() -> None:
-    assert handed_over(log("'starting'", began(0), ended(0), began(1), "'stopping'", ended(1))) == (1, 0)
+    assert handover_counts(log("'starting'", began(0), ended(0), began(1), "'stopping'", ended(1))) == (1, 0)
 
 
 def test_rolling_restart_counts_leader_transfers_only_since_the_last_start_in_a_node_log() -> None:
     before = log("'starting'", began(0), began(1), "'stopping'", ended(0))
-    assert handed_over(before + log("'starting'", began(2), "'stopping'", ended(2))) == (1, 0)
+    assert handover_counts(before + log("'starting'", began(2), "'stopping'", ended(2))) == (1, 0)
 
 
 def test_rolling_restart_counts_no_leader_transfers_if_the_node_never_logged_a_shutdown() -> None:
-    assert handed_over(log("'starting'", began(0), began(1))) == (2, 2)
+    assert handover_counts(log("'starting'", began(0), began(1))) == (2, 2)
 
 
 class ExitingProcesses(fake_arena.StubbornProcesses):

@@ -14,9 +14,9 @@ from raftmq.testing.chaos import engine, experiment
 from raftmq.testing.chaos.experiment import parse
 from raftmq.testing.chaos.live_view import View
 from raftmq.testing.chaos.report import summary
-from raftmq.testing.chaos.run_validity import why_pointless
+from raftmq.testing.chaos.run_validity import reasons_cannot_pass
 from raftmq.testing.chaos.verdict import HISTORY_FILE, Level, Verdict, judge
-from raftmq.testing.history.jsonl_recorder import of
+from raftmq.testing.history.jsonl_recorder import from_events
 from tests.support.chaos.verdict import FIRED, TEXT
 from tests.testing.history.events import Events, fault, good, history, observe, send
 
@@ -36,7 +36,7 @@ def capacity(rate: int, multiple: float, cpu_share: float = 0.3, process: int = 
 
 
 def verdict(*parts: Events, **logged: Any) -> Verdict:
-    return judge(parse(TEXT, source="x"), of(history(*good(), *parts)), [FIRED | logged])
+    return judge(parse(TEXT, source="x"), from_events(history(*good(), *parts)), [FIRED | logged])
 
 
 def only_reason(found: Verdict) -> str:
@@ -51,7 +51,7 @@ def test_chaos_run_is_invalid_if_producers_reach_less_than_half_the_planned_rate
 
 
 def test_chaos_throughput_check_ignores_seconds_in_which_a_fault_was_active() -> None:
-    events = of(history(rates(100, 100, 0, 0, 0, 100), fault(SECOND, 4 * SECOND)))
+    events = from_events(history(rates(100, 100, 0, 0, 0, 100), fault(SECOND, 4 * SECOND)))
     found = judge(parse(TEXT, source="x"), events, [FIRED])
     assert found.figures["rates"][NAME] == {"planned": 100, "reached": 40, "without_faults": 100}
     assert "while no fault was active; a valid run needs" not in " ".join(found.reasons)
@@ -99,18 +99,18 @@ def test_chaos_run_is_invalid_if_a_fault_starts_or_ends_far_behind_schedule(edge
 
 def test_chaos_summary_counts_elections_found_only_in_node_logs() -> None:
     terms = [{"t": t, "f": "term", "node": 2, "group": 1, "term": term} for t, term in ((20, 2), (90, 4))]
-    events = of(history(observe(1, 5, term=1), fault(10, 30), terms))
+    events = from_events(history(observe(1, 5, term=1), fault(10, 30), terms))
     figures = judge(parse(TEXT, source="x"), events, [FIRED]).figures
     assert (figures["elections_in_faults"], figures["elections"]) == (1, {"records/0": 3})
-    assert "3 elections" in " ".join(summary.sentences(figures))
+    assert "3 elections" in " ".join(summary.describe_statistics(figures))
 
 
 def test_chaos_summary_gives_the_whole_outage_that_the_chart_shows_if_it_outlasts_the_fault() -> None:
     second = 1_000_000
-    events = of(history(send(1, 1, t=2 * second, until=7 * second, offset=0), fault(1 * second, 4 * second)))
+    events = from_events(history(send(1, 1, t=2 * second, until=7 * second, offset=0), fault(1 * second, 4 * second)))
     figures = judge(parse(TEXT, source="x"), events, [FIRED]).figures
     assert (figures["unavailable_in_faults_s"], figures["unavailable_s"]) == (2, 5)
-    assert " 5 s." in " ".join(summary.sentences(figures))
+    assert " 5 s." in " ".join(summary.describe_statistics(figures))
 
 
 KILL = "name: x\nshows: y\nfaults: [{fault: kill, at: 1}]\n"
@@ -150,7 +150,7 @@ async def test_chaos_experiment_is_invalid_before_it_runs_if_a_check_lacks_its_w
 )
 def test_chaos_fault_whose_target_cannot_exist_is_reported_before_the_run(target: str, named: str) -> None:
     text = f"name: x\nshows: y\ncluster: {{replicas: 1}}\nfaults: [{{fault: kill, at: 1, {target}}}]"
-    (reason,) = why_pointless(parse(text, source="x"))
+    (reason,) = reasons_cannot_pass(parse(text, source="x"))
     assert named in reason
 
 
@@ -160,15 +160,15 @@ def test_chaos_fault_whose_target_cannot_exist_is_reported_before_the_run(target
 def test_fault_that_changes_nothing_is_reported_before_the_run(fault):
     workloads = "[{workload: produce}, {workload: consume}, {workload: latest}, {workload: group, processes: true}]"
     text = f"name: x\nshows: y\nworkloads: {workloads}\nfaults: [{{at: 1, fault: {fault}}}]"
-    reasons = why_pointless(experiment.parse(text, source="x"))
+    reasons = reasons_cannot_pass(experiment.parse(text, source="x"))
     assert ["faults[0]" in reason for reason in reasons] == [True] * fault.endswith("0")
 
 
 def test_chaos_fault_may_target_a_topic_that_the_churn_workload_creates():
     workloads = "workloads: [{workload: produce}, {workload: consume}, {workload: latest}, {workload: churn}]"
     text = f"name: x\nshows: y\n{workloads}\nfaults: [{{fault: kill, at: 1, topic: churn-0-1}}]"
-    assert why_pointless(parse(text, source="x")) == []
+    assert reasons_cannot_pass(parse(text, source="x")) == []
 
 
 def test_every_bundled_chaos_experiment_defines_the_workloads_and_thresholds_that_its_checks_need() -> None:
-    assert [name for name, path in experiment.available().items() if why_pointless(experiment.load(path))] == []
+    assert [name for name, path in experiment.available().items() if reasons_cannot_pass(experiment.load(path))] == []

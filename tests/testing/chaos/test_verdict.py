@@ -16,14 +16,14 @@ from raftmq.testing.chaos.verdict import (
     judge_folder,
 )
 from raftmq.testing.history.history import RESTORED, SOURCE, STANDBY
-from raftmq.testing.history.jsonl_recorder import of
+from raftmq.testing.history.jsonl_recorder import from_events
 from tests.support.chaos.verdict import FIRED, TEXT, write_run_directory
 from tests.testing.history.events import Events, final, good, history, send
 from tests.testing.history.storage_lines import RETAINED, bulk, contents, storage_samples
 
 
 def verdict(*parts: Events, text: str = "", **fault: Any) -> Verdict:
-    return judge(parse(TEXT + text, source="x"), of(history(*parts)), [FIRED | fault])
+    return judge(parse(TEXT + text, source="x"), from_events(history(*parts)), [FIRED | fault])
 
 
 def test_chaos_run_without_violations_gets_a_pass_verdict_and_counts_its_acks() -> None:
@@ -70,8 +70,8 @@ def test_chaos_run_stays_valid_if_enough_repetitions_of_a_fault_took_effect(
     plan = parse(TEXT, source="x")
     plan = plan.model_copy(update={"minimum": plan.minimum.model_copy(update={"repeats_fired": 0.75})})
     faults = [FIRED | {"repeat_of": 0}] * fired + [FIRED | {"repeat_of": repeat_of, "fired": False}]
-    assert judge(plan, of(history(*good())), faults).level is level
-    assert judge(parse(TEXT, source="x"), of(history(*good())), faults).level is Level.INVALID
+    assert judge(plan, from_events(history(*good())), faults).level is level
+    assert judge(parse(TEXT, source="x"), from_events(history(*good())), faults).level is Level.INVALID
 
 
 def test_chaos_run_fails_if_a_fault_observes_a_violation_while_it_is_injected() -> None:
@@ -86,7 +86,7 @@ def test_unexpected_node_exit_fails_the_run() -> None:
 def test_chaos_run_is_invalid_if_fewer_records_were_acked_than_the_required_minimum() -> None:
     found = judge(
         parse("name: x\nshows: y\nminimum: {acknowledged: 5, polled: 5, faults: 0}", source="x"),
-        of(history(*good())),
+        from_events(history(*good())),
         [],
     )
     assert found.level is Level.INVALID
@@ -102,7 +102,7 @@ def storage_verdict(*held: Events, **figures: Any) -> Verdict:
     plan = parse(TEXT, source="x").model_copy(update={"storage": StoragePlan()})
     done = {"t": 991, "f": "storage", "filled_bytes": 64 << 20, "tiered_bytes": [1, 1], "restore_points": 1} | figures
     held = held or tuple(map(contents, (SOURCE, RESTORED, STANDBY)))
-    return judge(plan, of(history(*good(), bulk(), storage_samples(), *held, [done])), [FIRED])
+    return judge(plan, from_events(history(*good(), bulk(), storage_samples(), *held, [done])), [FIRED])
 
 
 def test_chaos_run_passes_when_retention_backup_restore_and_standby_promotion_are_correct() -> None:

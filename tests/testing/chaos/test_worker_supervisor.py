@@ -11,7 +11,7 @@ import pytest
 from raftmq.testing.chaos import topology
 from raftmq.testing.chaos.experiment import ClusterPlan, WorkQueue
 from raftmq.testing.chaos.worker_supervisor import Task, WorkerProcesses
-from raftmq.testing.history.jsonl_recorder import beside
+from raftmq.testing.history.jsonl_recorder import worker_history_path
 from tests.integration.workload import until
 
 pytestmark = pytest.mark.extended
@@ -33,7 +33,7 @@ async def wait_for_restart(folder: Path, working: asyncio.Task[None]) -> None:
     """Wait until the worker's second process has started."""
 
     async def has_begun() -> bool:
-        return working.done() or beside(folder / "history.jsonl", f"{NAME}.2").exists()
+        return working.done() or worker_history_path(folder / "history.jsonl", f"{NAME}.2").exists()
 
     await until(has_begun)
     assert not working.done()

@@ -5,15 +5,22 @@ from collections.abc import Sequence
 import pytest
 
 from raftmq.core.records.batch import partition_for_key
-from raftmq.testing.conformance.referee import ADDED_PARTITIONS, GROWN_PARTITIONS, PARTITIONS, SLOW, Stored, violations
+from raftmq.testing.conformance.referee import (
+    ADDED_PARTITIONS,
+    GROWN_PARTITIONS,
+    PARTITIONS,
+    SLOW,
+    StoredValue,
+    violations,
+)
 
 PARTITION = partition_for_key(b"key-0", PARTITIONS)
-LOG = [Stored("0", PARTITION, 0), Stored("16", PARTITION, 1), Stored(SLOW, PARTITION, 2)]
+LOG = [StoredValue("0", PARTITION, 0), StoredValue("16", PARTITION, 1), StoredValue(SLOW, PARTITION, 2)]
 RECEIPTS = [f"stored 0 {PARTITION} 0", f"stored 16 {PARTITION} 1"]
 HANDLED = ["handled 0", "handled 16", "handled slow"]
 
 
-def found(log: Sequence[Stored] = LOG, experiment: str = "", **changed: list[str]) -> list[str]:
+def found(log: Sequence[StoredValue] = LOG, experiment: str = "", **changed: list[str]) -> list[str]:
     """Judge a correct run, in which the outputs of some roles are replaced."""
     lines = {"produce": [*RECEIPTS, "done 1"], "work": [*HANDLED, "done"], "consume": [*HANDLED, "done"]} | changed
     outputs = {f"{role}.1": [line.split() for line in output] for role, output in lines.items()}
@@ -59,12 +66,12 @@ def test_client_conformance_check_flags_a_duplicate_reordered_or_misrouted_recor
 ) -> None:
     receipts = [f"stored {value} {partition} {offset}" for value, partition, offset in places]
     handled = [*(f"handled {value}" for value, _, _ in places), "done"]
-    log = [Stored(*place) for place in places]
+    log = [StoredValue(*place) for place in places]
     assert len(found(log, produce=[*receipts, "done 1"], work=handled, consume=handled)) == 1
 
 
 @pytest.mark.parametrize(("last_count", "expected"), [(GROWN_PARTITIONS, 0), (PARTITIONS, 1)])
 def test_last_record_of_a_key_must_follow_added_partitions(last_count: int, expected: int) -> None:
-    log = [Stored("0", PARTITION, 0), Stored("16", partition_for_key(b"key-0", last_count), 1)]
+    log = [StoredValue("0", PARTITION, 0), StoredValue("16", partition_for_key(b"key-0", last_count), 1)]
     produced = [*(f"stored {value} {partition} {offset}" for value, partition, offset in log), "done 1"]
     assert len(found(log, ADDED_PARTITIONS, produce=produced)) == expected

@@ -10,7 +10,7 @@ import pytest
 from raftmq.testing.chaos import experiment
 from raftmq.testing.chaos.experiment import Experiment, schedule
 from raftmq.testing.chaos.verdict import Level, Verdict, judge
-from raftmq.testing.history.jsonl_recorder import of
+from raftmq.testing.history.jsonl_recorder import from_events
 from raftmq.testing.history.properties.recovery_limits import Bounds
 from tests.testing.history.events import Events, client, fault, history, machine, observe, run, send
 
@@ -138,7 +138,7 @@ def shown(plan: Experiment, *, held: bool, stall: int = 0) -> Verdict:
     parts = load(end + 10 * SECOND, held=(begin, end) if held else (0, 0))
     observed = [observe(1, t * SECOND, term=1) for t in range(end // SECOND + 10)]
     stalls = [machine(t * SECOND, lag=stall) for t in range(end // SECOND + 10)]
-    events = of(history(client("a"), *parts, *observed, *stalls, fault(begin, end)))
+    events = from_events(history(client("a"), *parts, *observed, *stalls, fault(begin, end)))
     asked = plan.model_copy(
         update={
             "checks": ("availability",),

@@ -9,7 +9,7 @@ import pytest
 
 from raftmq.testing.chaos.workloads.shared_state import decode, encode
 from raftmq.testing.history.history import NEVER, Outcome
-from raftmq.testing.history.jsonl_recorder import Recorder, beside, load, of
+from raftmq.testing.history.jsonl_recorder import Recorder, from_events, load, worker_history_path
 from tests.testing.history.events import P, final, good, history, send
 
 
@@ -48,19 +48,22 @@ def test_history_loader_merges_worker_files_in_time_order(tmp_path: Path) -> Non
     file = tmp_path / "history.jsonl"
     with Recorder(file) as recorder:
         recorder.write("queue", queue="q", attempts_max=1, ordered=False)
-        workers = [Recorder.of_worker(beside(file, f"worker.{life}"), recorder.began_ns, life << 40) for life in (1, 2)]
+        workers = [
+            Recorder.for_worker(worker_history_path(file, f"worker.{life}"), recorder.began_ns, life << 40)
+            for life in (1, 2)
+        ]
         with workers[0], workers[1]:
             for offset in range(4):
                 worker, fields = workers[offset % 2], {"queue": "q", "partition": P, "offset": offset, "lease": offset}
                 op = worker.invoke("verdict", **fields, verdict="ack")
                 worker.settle("verdict", op, "ok")
                 time.sleep(0.000_01)
-            parts = [beside(file, f"worker.{life}").read_text() for life in (1, 2)]
+            parts = [worker_history_path(file, f"worker.{life}").read_text() for life in (1, 2)]
             assert [part.count("\n") for part in parts] == [4, 4], "nothing is lost with a process"
             values = [one.new_value() for one in (recorder, *workers)]
             for value in values:
                 recorder.invoke("send", client="a", partition=P, values=[value])
-    with beside(file, "worker.1").open("a") as killed:
+    with worker_history_path(file, "worker.1").open("a") as killed:
         killed.write('{"t":5000000,"f":"ver')
     found = load(file)
     assert [found.sent_row(value) for value in values] == [0, 1, 2], "each process has values of its own"
@@ -79,21 +82,21 @@ def test_history_loader_names_the_line_of_an_invalid_event(tmp_path: Path) -> No
 
 
 def test_history_loader_tolerates_unknown_event_kinds() -> None:
-    assert of([{"t": 1, "f": "something new"}]).events == 1
+    assert from_events([{"t": 1, "f": "something new"}]).events == 1
 
 
 def test_chaos_history_lookup_in_the_final_log_returns_none_for_an_offset_in_a_gap() -> None:
     parts = history(final(10, 11), [{"t": 902, "f": "final", "partition": P, "offset": 5, "epoch": 1, "values": [12]}])
-    log = of(parts).final[0]
+    log = from_events(parts).final[0]
     assert [log.at(offset) for offset in (0, 1, 2, 4, 5, 6)] == [10, 11, None, None, 12, None]
 
 
 def test_history_counts_one_event_per_record_in_a_batch() -> None:
-    assert of(history(send(1, 10, 11, 12, t=1, until=2, offset=0))).events == 4
+    assert from_events(history(send(1, 10, 11, 12, t=1, until=2, offset=0))).events == 4
 
 
 def test_chaos_history_lookup_finds_a_produced_value_and_returns_minus_1_for_others() -> None:
-    found = of(history(*good()))
+    found = from_events(history(*good()))
     assert found.sent_row(14) >= 0
     assert found.sent_row(99) == found.sent_row(-1) == -1
 

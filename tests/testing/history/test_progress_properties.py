@@ -9,10 +9,10 @@ import pytest
 
 from raftmq.testing.chaos import wait_limits
 from raftmq.testing.chaos.experiment import Experiment
-from raftmq.testing.chaos.report.summary import sentences
+from raftmq.testing.chaos.report.summary import describe_statistics
 from raftmq.testing.chaos.verdict import Level, Verdict, judge
 from raftmq.testing.history.history import NEVER
-from raftmq.testing.history.jsonl_recorder import of
+from raftmq.testing.history.jsonl_recorder import from_events
 from tests.support.chaos.verdict import FIRED
 from tests.testing.history.events import Events, P, client, fault, final, history, machine, poll, send
 
@@ -36,7 +36,7 @@ def log_fault(begin: int = 5, end: int = 25, **lost: Any) -> dict[str, Any]:
 
 
 def judge_cut(*parts: Events, **keys: Any) -> Verdict:
-    events = of(history(*parts, fault(5 * SECOND, 25 * SECOND)))
+    events = from_events(history(*parts, fault(5 * SECOND, 25 * SECOND)))
     return judge(build_experiment(**keys), events, [log_fault(links=ONE_LINK)])
 
 
@@ -90,7 +90,7 @@ def test_each_kind_of_client_may_wait_ten_election_timeouts(stall: Any, waited_s
     verdict = judge_cut(*stall((6 + waited_s) * SECOND))
     assert read_result(verdict) == result
     assert verdict.figures["waits"][0]["waited_s"] == waited_s
-    assert f" {waited_s} s: " in " ".join(sentences(verdict.figures))
+    assert f" {waited_s} s: " in " ".join(describe_statistics(verdict.figures))
 
 
 def test_a_long_wait_on_a_stalled_machine_is_inconclusive() -> None:

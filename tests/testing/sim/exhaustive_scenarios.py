@@ -105,11 +105,11 @@ def _is_returning(simulation: Simulation) -> bool:
     cluster = simulation.cluster
     groups = [
         group
-        for node_core in cluster.assemblies
+        for node_core in cluster.node_cores
         for number, group in node_core.replicas.groups.items()
         if number != CONTROLLER_GROUP
     ]
-    if cluster.network.cuts or not len(cluster.assemblies) == len(groups) == len(cluster.nodes):
+    if cluster.network.cuts or not len(cluster.node_cores) == len(groups) == len(cluster.nodes):
         return False
     return groups[-1].node.last_index + 1 < max(replica.row.raft_start for replica in groups[:-1])
 
@@ -124,13 +124,13 @@ def moves(happens: Happens, node: int, seed: int = 0, every: int = 1, first: int
 
     def is_moving(simulation: Simulation) -> bool:
         node_core = simulation.cluster.nodes[node].node_core
-        return node_core is not None and bool(node_core.controller.image.running())
+        return node_core is not None and bool(node_core.controller.image.running_operations())
 
     return _points(plan, node, happens, every, is_moving, _move, first=first)
 
 
 def _move(simulation: Simulation) -> None:
-    leading = simulation.cluster.serving(CONTROLLER_GROUP)[0]
+    leading = simulation.cluster.serving_leaders(CONTROLLER_GROUP)[0]
     image = leading.core.controller.image
     held = [replica.node for replica in image.topics["t0"].partitions[0].replicas]
     (free,) = set(image.nodes) - set(held)
@@ -168,7 +168,7 @@ def _operate(simulation: Simulation, work: Callable[[Operations], Awaitable[obje
         with suppress(RaftmqError):
             await work(operations)
 
-    for leading in simulation.cluster.serving(CONTROLLER_GROUP):
+    for leading in simulation.cluster.serving_leaders(CONTROLLER_GROUP):
         if leading.process is not None:
             simulation.cluster.spawn(leading.process, quietly(leading.core.operations))
 
@@ -220,7 +220,7 @@ class _Point:
         """
         simulation = self.simulation
         checker = self.simulation.cluster.checker
-        turned = checker.turned
+        turned = checker.on_turn
         begin(simulation)
 
         def counting(process: NodeProcess, groups: set[GroupId]) -> None:
@@ -233,4 +233,4 @@ class _Point:
                 # Inject the event right after the current turn, and not in the middle of it.
                 simulation.cluster.agenda.after(0, self._happens, simulation, self._node)
 
-        checker.turned = counting  # type: ignore[method-assign]
+        checker.on_turn = counting  # type: ignore[method-assign]

@@ -43,7 +43,9 @@ async def trace_messages(cluster: FrontEndCluster, disk: Counter[str]) -> list[T
         await amqp.declare("jobs")
         await amqp.publish("jobs", b"first")
         await amqp.get("jobs")
-    (leader,) = cluster.sim.serving(cluster.sim.assemblies[0].controller.image.topics["jobs"].partitions[0].group)
+    (leader,) = cluster.sim.serving_leaders(
+        cluster.sim.node_cores[0].controller.image.topics["jobs"].partitions[0].group
+    )
     first, second = (node for node in NODES if node != leader.number)
     async with cluster.amqp(first) as publisher, cluster.amqp(second) as consumer:
         await consumer.consume("jobs", 200)

@@ -15,7 +15,7 @@ from raftmq.testing.sim.models.client_history import Oracle, Send
 from raftmq.testing.sim.scenarios.scenario_generator import draw
 from raftmq.testing.sim.simulation import Result, run_plan, run_seed
 from raftmq.testing.sim.workloads.queue_workers import QueueWorkers
-from raftmq.testing.sim.world.event_loop import SimLoop, own_loops
+from raftmq.testing.sim.world.event_loop import SimLoop, simulated_loops
 from tests.testing.sim.exhaustive_scenarios import small_plan
 
 pytestmark = pytest.mark.extended
@@ -65,7 +65,7 @@ def test_a_task_group_cancels_its_tasks_in_the_same_order_in_every_run() -> None
     kept, orders = [], ([], [])  # The tasks of both runs are alive together, so they have different addresses.
     for ended in orders:
         loop = SimLoop("process", lambda: 0, lambda: None)
-        with own_loops():
+        with simulated_loops():
             task = loop.create_task(group(ended))
             loop.run()
             task.cancel()
@@ -82,7 +82,9 @@ def test_simulation_trace_hash_changes_with_the_record_contents(monkeypatch: pyt
     digests = set()
     for header in (b"x", b"y"):
         monkeypatch.setattr(
-            QueueWorkers, "dress", lambda self, topic, rng, header=header: {"headers": (("h", header),)}
+            QueueWorkers,
+            "random_message_options",
+            lambda self, topic, rng, header=header: {"headers": (("h", header),)},
         )
         digests.add(run_plan(small_plan(1)).digest)
     assert len(digests) == 2
@@ -92,13 +94,13 @@ def test_simulation_trace_hash_changes_with_the_log_positions_acked_to_producers
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     before = run_plan(small_plan(1)).digest
-    sent = Oracle.sent
+    sent = Oracle.note_send_succeeded
 
     def sending(self: Oracle, send: Send, receipt: RecordReceipt) -> None:
         sent(self, send, receipt)
         send.log_index += 1
 
-    monkeypatch.setattr(Oracle, "sent", sending)
+    monkeypatch.setattr(Oracle, "note_send_succeeded", sending)
     assert run_plan(small_plan(1)).digest != before
 
 

@@ -68,10 +68,10 @@ def costs() -> Iterator[tuple[Cost, Cost]]:
     """The costs with FEW and with MANY queues. Every other queue has a message that waits for a worker."""
     with closing(SimCluster(Plan(1, 3, 3, heartbeat_ms=100, election_ms=1_000))) as cluster:
         cluster.start()
-        cluster.expect(60 * SECOND, lambda: bool(cluster.serving(0)), "no controller was elected")
+        cluster.expect(60 * SECOND, lambda: bool(cluster.serving_leaders(0)), "no controller was elected")
         process, client = cluster.client()
         cluster.finish(process, client.__aenter__())
-        cluster.expect(60 * SECOND, lambda: len(cluster.assemblies[0].controller.image.nodes) == 3, "a node is missing")
+        cluster.expect(60 * SECOND, lambda: len(cluster.node_cores[0].controller.image.nodes) == 3, "a node is missing")
         for node in cluster.nodes.values():
             cluster.finish(node.process, start_sampling(node.node_core))
 

@@ -73,7 +73,7 @@ def test_recovery_from_majority_loss_keeps_entries_committed_on_survivors(seed: 
         recovery = cluster.node_core(left[0]).recovery
         plan, _ = cluster.do(left[0], recovery.plan())
         assert {disk.node for disk in plan.given_up} == set(lost)
-        cluster.do(left[0], recovery.carry_out(plan.id))
+        cluster.do(left[0], recovery.execute_plan(plan.id))
         for one, (index, chain) in known:
             assert cluster.group(cluster.leader(one), one).header(index).chain == chain
         for number in lost:

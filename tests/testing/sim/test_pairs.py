@@ -35,7 +35,7 @@ def test_simulation_seeds_exercise_every_pair_of_features_that_the_broker_allows
         if not seeds.pop(seed) & missing:
             break
         result = run_seed(seed)
-        assert result.passed, result.story()
+        assert result.passed, result.describe_failure()
         missing -= set(+result.states)
     assert sorted(missing) == []
 
@@ -53,7 +53,7 @@ def plan_with(seed: int, *chosen: Feature) -> Plan:
 def test_simulation_counts_a_feature_pair_as_covered_only_if_both_features_had_an_effect() -> None:
     """Schedules need a queue group, which this run lacks."""
     result = run_plan(plan_with(0, feature_catalog.COMPACT, feature_catalog.CONSUMER_GROUP, feature_catalog.SCHEDULES))
-    assert result.passed, result.story()
+    assert result.passed, result.describe_failure()
     assert [state for state in PAIR_STATES if result.states[state]] == ["pair exercised: compact + consumer group"]
 
 

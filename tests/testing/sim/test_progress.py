@@ -27,7 +27,7 @@ ONE_LINK = [(1, 2), (2, 1)]
 def running(nodes=3, **changes):
     simulation = Simulation(replace(draw_progress(1), nodes=nodes, replication_factor=3, **changes))
     try:
-        simulation._form()
+        simulation._form_cluster()
         progress = ProgressRun(simulation.cluster)
         progress.start()
         yield simulation.cluster, progress
@@ -55,7 +55,7 @@ def test_repeated_cuts_of_one_link_are_bypassed_before_a_node_falls_out_of_sync(
             for link in ONE_LINK:
                 cluster.network.cut(*link, Cut.DROP)
             assert not cluster.run(
-                10_000_000, lambda: any(one.replicas.probation.left_out for one in cluster.assemblies)
+                10_000_000, lambda: any(one.replicas.probation.left_out for one in cluster.node_cores)
             )
             assert find_relayed(cluster) == dict.fromkeys(ONE_LINK, (3,))
             cluster.network.heal_all()
@@ -107,7 +107,7 @@ def test_node_without_a_replica_learns_of_a_new_leader_that_it_has_just_taken_fo
 
 def test_clients_get_on_under_a_random_link_graph_in_the_same_way_each_time():
     result = run_plan(draw_progress(8))
-    assert result.passed, result.story()
+    assert result.passed, result.describe_failure()
     assert result.states["link graphs frozen"]
     assert run_plan(draw_progress(8)).digest == result.digest
 

@@ -32,7 +32,7 @@ def cluster() -> Iterator[FrontEndCluster]:
 
 def entries(cluster: FrontEndCluster, topic: str) -> int:
     """Return the number of entries in the log of a topic with one partition."""
-    nodes = cluster.sim.assemblies
+    nodes = cluster.sim.node_cores
     group = nodes[0].controller.image.topics[topic].partitions[0].group
     return max(node.replicas.groups[group].node.last_index for node in nodes)
 

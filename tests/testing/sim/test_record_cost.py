@@ -29,10 +29,10 @@ def trace_records() -> list[list[TracedCall]]:
     """Send records one at a time to three replicas with acks ALL, and return the calls that each one caused."""
     with closing(SimCluster(Plan(1, 3, 3, heartbeat_ms=1_000, election_ms=10_000, through_codec=True))) as cluster:
         cluster.start()
-        cluster.expect(60_000_000, lambda: bool(cluster.serving(0)), "no controller was elected")
+        cluster.expect(60_000_000, lambda: bool(cluster.serving_leaders(0)), "no controller was elected")
         process, client = cluster.client()
         cluster.finish(process, client.__aenter__())
-        cluster.expect(60_000_000, lambda: len(cluster.assemblies[0].controller.image.nodes) == 3, "a node is missing")
+        cluster.expect(60_000_000, lambda: len(cluster.node_cores[0].controller.image.nodes) == 3, "a node is missing")
         cluster.finish(process, client.admin.create_topic("orders", partitions=1, replication_factor=3))
         producer = cluster.finish(process, client.producer("orders").__aenter__())
         traces = []
@@ -74,5 +74,5 @@ def test_raft_replication_fast_path_gives_the_same_simulation_trace_as_the_gener
     with_short_cut = run_seed(seed)
     monkeypatch.setattr(Replication, "_send_to_all", lambda *_: False)
     assert taken == {True, False}
-    assert with_short_cut.passed, with_short_cut.story()
+    assert with_short_cut.passed, with_short_cut.describe_failure()
     assert run_seed(seed).digest == with_short_cut.digest

@@ -124,7 +124,7 @@ def test_a_transactional_batch_that_waited_while_its_topic_was_deleted_is_refuse
     """The leader has looked up the topic before the batch waits for its turn, and enlists the partition afterwards."""
     with Cluster(nodes=1) as cluster:
         cluster.create_topic("orders")
-        (node,) = cluster._cluster.assemblies
+        (node,) = cluster._cluster.node_cores
         partition = TopicPartition(node.view.topic("orders").topic_id, PartitionId(0))
         cluster.run(recreate(cluster.client()))
         transaction = types_pb2.Transaction(id="till", producer_id=1)

@@ -21,7 +21,7 @@ FIRST = 1_000
 @pytest.mark.parametrize("seed", range(FIRST, FIRST + SEEDS))
 def test_simulated_cluster_keeps_all_invariants(seed: int) -> None:
     result = run_seed(seed)
-    assert result.passed, result.story()
+    assert result.passed, result.describe_failure()
 
 
 @pytest.mark.parametrize("seed", range(FIRST, FIRST + 4))
@@ -33,14 +33,14 @@ def test_simulation_violates_no_invariant_when_replicas_apply_only_a_few_raft_en
     for module in (io_rounds, replica):
         monkeypatch.setattr(module, "APPLY_PER_REPLICA", 1)
     result = run_seed(seed)
-    assert result.passed, result.story()
+    assert result.passed, result.describe_failure()
 
 
 def test_failed_seed_reports_its_repro_command_and_trace(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Core, "send_after_persist", Core.send_now)
     result = run_seed(FIRST)
     again = run_seed(FIRST)
-    story = result.story()
+    story = result.describe_failure()
     assert not result.passed
     assert (again.digest, again.error) == (result.digest, result.error), "it is the same failure every time"
     assert f"raftmq sim --seed {FIRST}" in story

@@ -85,7 +85,10 @@ def _limits() -> dict[str, list[Row]]:
                 _size(limits.max_batch_bytes),
                 f"The topic's `max_batch_bytes`, up to {_size(topic['max_batch_bytes'].high)}",
             ),
-            ("Size of a batch after decompression; Kafka batches are not always checked", _size(compression.RAW_SIZE_MAX)),
+            (
+                "Size of a batch after decompression; Kafka batches are not always checked",
+                _size(compression.RAW_SIZE_MAX),
+            ),
             ("Records in a batch", f"{batch.COUNT_MAX:,}"),
             ("Headers of a record", f"{protobuf_wire.RECORD_HEADERS_MAX}"),
             ("Size of a header's name", _size(protobuf_wire.HEADER_NAME_BYTES_MAX)),

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 
 import grpc.aio
 
-from raftmq.cli.commands.bench.connection import dialled
+from raftmq.cli.commands.bench.connection import open_channels
 from raftmq.cli.exit_codes import CommandError
 from raftmq.client import BatchReceipt, Client, NewRecord
 from raftmq.common.ids import GroupId, LogIndex, NodeId
@@ -35,7 +35,7 @@ _WITHIN_MS = 600_000
 
 def large_batches(size: int) -> Iterator[list[NewRecord]]:
     """Yield batches of records that cannot be compressed, with `size` bytes in all, rounded down to whole records."""
-    for records in _portions(size // RECORD_BYTES, BATCH_RECORDS):
+    for records in _split_range(size // RECORD_BYTES, BATCH_RECORDS):
         noise = os.urandom(len(records) * RECORD_BYTES)
         yield [NewRecord(noise[at : at + RECORD_BYTES]) for at in range(0, len(noise), RECORD_BYTES)]
 
@@ -53,7 +53,7 @@ async def append(client: Client, topic: str, batches: Iterable[Sequence[NewRecor
 
 async def add_dead_letters(client: Client, topic: str, group: str, total: int) -> None:
     """Append `total` messages, and have the queue group `group` receive and reject them all."""
-    await append(client, topic, ([SMALL_RECORD] * len(portion) for portion in _portions(total, _AT_ONCE)))
+    await append(client, topic, ([SMALL_RECORD] * len(portion) for portion in _split_range(total, _AT_ONCE)))
     while total:
         messages = await client.queues.receive(topic, group, min(total, _AT_ONCE), wait_ms=2000, lease_ms=_WITHIN_MS)
         if messages:
@@ -64,8 +64,8 @@ async def add_dead_letters(client: Client, topic: str, group: str, total: int) -
 async def add_ids(address: str, topic: str, total: int) -> None:
     """Append records with the deduplication ids 0 to `total` - 1, each as long as a UUID."""
     record = types_pb2.Record(value=SMALL_RECORD.value)
-    async with _broker(address) as broker:
-        for numbers in _portions(total, 1000):
+    async with _open_broker_stub(address) as broker:
+        for numbers in _split_range(total, 1000):
             ids = [f"{number:036}" for number in numbers]
             await broker.Produce(
                 broker_pb2.ProduceRequest(topic=topic, partition=0, records=[record] * len(ids), record_ids=ids)
@@ -75,7 +75,7 @@ async def add_ids(address: str, topic: str, total: int) -> None:
 async def add_one_entry_each(address: str, topic: str, partitions: int) -> None:
     """Append one record to each partition, without a producer id, so that ``repeat_entries`` can copy it."""
     records = [types_pb2.Record(value=SMALL_RECORD.value)]
-    async with _broker(address) as broker:
+    async with _open_broker_stub(address) as broker:
         for partition in range(partitions):
             await broker.Produce(broker_pb2.ProduceRequest(topic=topic, partition=partition, records=records))
 
@@ -92,24 +92,24 @@ def repeat_entries(directory: Path, node: NodeId, groups: Collection[GroupId], t
     with closing(DiskStore(directory, node=node)) as store:
         rows = [row for row in store.replicas() if row.group in groups]
         for number, row in enumerate(rows):
-            _repeat(store, row, len(range(number, total, len(rows))))
+            _append_copies(store, row, len(range(number, total, len(rows))))
         store.sync()
 
 
-def _repeat(store: Store, row: ReplicaRow, total: int) -> None:
+def _append_copies(store: Store, row: ReplicaRow, total: int) -> None:
     from raftmq.node.backup.restore_writer import BulkWriter
     from raftmq.node.io_interfaces import PutEntries
 
     headers = list(store.scan_headers(row.generation, row.raft_start))
     index = max(header.index for header in headers if header.kind is EntryKind.DATA)
     (batch,) = store.read_entries(row.generation, index, index, RECORD_BYTES)
-    copies = _copies(batch, headers[-1])
+    copies = _copied_entries(batch, headers[-1])
     writer = BulkWriter(store, lambda size: None)
-    for portion in _portions(total, _AT_ONCE):
+    for portion in _split_range(total, _AT_ONCE):
         writer.write([PutEntries(row.generation, tuple(islice(copies, len(portion))))])
 
 
-def _copies(batch: LogEntry, last: LogEntry) -> Iterator[LogEntry]:
+def _copied_entries(batch: LogEntry, last: LogEntry) -> Iterator[LogEntry]:
     """Yield log entries that follow `last`, each with the records of `batch`."""
     for index in count(last.index + 1):
         last = seal(
@@ -129,14 +129,14 @@ def _copies(batch: LogEntry, last: LogEntry) -> Iterator[LogEntry]:
         yield last
 
 
-def _portions(total: int, most: int) -> Iterator[range]:
+def _split_range(total: int, most: int) -> Iterator[range]:
     return (range(first, min(total, first + most)) for first in range(0, total, most))
 
 
 @asynccontextmanager
-async def _broker(address: str) -> AsyncIterator[broker_pb2_grpc.BrokerAsyncStub]:
+async def _open_broker_stub(address: str) -> AsyncIterator[broker_pb2_grpc.BrokerAsyncStub]:
     """Yield a gRPC stub, for requests that the Python client does not make. Raises CommandError if one fails."""
-    async with dialled([address]) as channels:
+    async with open_channels([address]) as channels:
         try:
             yield broker_pb2_grpc.BrokerStub(channels[address])
         except grpc.aio.AioRpcError as error:

@@ -14,7 +14,7 @@ import grpc.aio
 
 import raftmq
 from raftmq.cli.command_runner import TLS_VARIABLE
-from raftmq.cli.commands.bench.load_processes import certificate
+from raftmq.cli.commands.bench.load_processes import client_certificate
 from raftmq.cli.commands.bench.machine_baseline import OPTIONS
 from raftmq.client import Client
 from raftmq.client._net.connection import NodeChannel, parse_addresses
@@ -27,17 +27,17 @@ SIGN_IN_MS = 30_000
 
 
 def connect(addresses: str) -> Client:
-    return raftmq.connect(addresses, tls=certificate())
+    return raftmq.connect(addresses, tls=client_certificate())
 
 
 @asynccontextmanager
-async def dialled(addresses: Iterable[str]) -> AsyncIterator[Mapping[str, grpc.aio.Channel]]:
+async def open_channels(addresses: Iterable[str]) -> AsyncIterator[Mapping[str, grpc.aio.Channel]]:
     """Open an authenticated gRPC channel to each address, for benchmarks that bypass the Python client. Raises
     RaftmqError.
     """
-    channels = {address: open_channel(address, certificate(), OPTIONS) for address in addresses}
+    channels = {address: open_channel(address, client_certificate(), OPTIONS) for address in addresses}
     await asyncio.gather(*(channel.channel_ready() for channel in channels.values()))
-    shown = await _identity(next(iter(channels)))
+    shown = await _auth_metadata(next(iter(channels)))
     yield {
         address: cast(grpc.aio.Channel, _AuthenticatedChannel(channel, shown)) for address, channel in channels.items()
     }
@@ -45,9 +45,9 @@ async def dialled(addresses: Iterable[str]) -> AsyncIterator[Mapping[str, grpc.a
         await channel.close(grace=None)
 
 
-async def _identity(address: str) -> Metadata | None:
+async def _auth_metadata(address: str) -> Metadata | None:
     """Return the metadata that authenticates each call, or None if none is needed. Raises RaftmqError."""
-    if (file := certificate()) is None:
+    if (file := client_certificate()) is None:
         return None
     credentials = Credentials(file)
     session = session_of("", None, None, None, credentials)
@@ -75,7 +75,7 @@ class _AuthenticatedChannel:
 
 
 @contextmanager
-def using(tls: Path | raftmq.Tls | None) -> Iterator[None]:
+def use_tls(tls: Path | raftmq.Tls | None) -> Iterator[None]:
     """Use the certificate file `tls` for the benchmark's connections in this block, and in workers that it starts."""
     before = os.environ.pop(TLS_VARIABLE, None)
     file = tls.ca if isinstance(tls, raftmq.Tls) else tls

@@ -8,7 +8,7 @@ import typer
 
 from raftmq.cli.commands.bench import produce
 from raftmq.cli.commands.bench.harness import BatchOption, Benchmark, PartitionsOption, SizeOption
-from raftmq.cli.commands.bench.load_generators import ConsumeLoad, Setting
+from raftmq.cli.commands.bench.load_generators import ConsumeLoad, LoadSettings
 from raftmq.cli.commands.bench.machine_baseline import Floors
 from raftmq.cli.commands.bench.result import MEGABYTE, Check, Figure, Result
 from raftmq.cli.commands.bench.target_cluster import BenchCluster
@@ -30,11 +30,11 @@ def consume(
     """Fill a topic, then measure how fast it is read from beginning to end."""
     if consumers > partitions:
         raise typer.BadParameter("each consumer needs at least one partition", param_hint="--consumers")
-    setting = Setting(partitions, 1, size, batch, 8, Acks.ALL, None, records)
+    setting = LoadSettings(partitions, 1, size, batch, 8, Acks.ALL, None, records)
     return lambda cluster, floors: measure(cluster, floors, setting, consumers)
 
 
-async def measure(cluster: BenchCluster, floors: Floors, setting: Setting, consumers: int) -> Result:
+async def measure(cluster: BenchCluster, floors: Floors, setting: LoadSettings, consumers: int) -> Result:
     topic = await cluster.create_topic("consume", setting.partitions)
     await produce.load(cluster, setting, topic.name)
     ends = await cluster.high_watermarks(topic.name)

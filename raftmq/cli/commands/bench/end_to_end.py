@@ -19,8 +19,8 @@ from raftmq.cli.commands.bench.harness import (
     SecondsOption,
     SizeOption,
 )
-from raftmq.cli.commands.bench.load_generators import ConsumeLoad, ConsumeResults, ProduceResults, Setting
-from raftmq.cli.commands.bench.load_processes import working
+from raftmq.cli.commands.bench.load_generators import ConsumeLoad, ConsumeResults, LoadSettings, ProduceResults
+from raftmq.cli.commands.bench.load_processes import run_workers
 from raftmq.cli.commands.bench.machine_baseline import Floors
 from raftmq.cli.commands.bench.resource_usage import Usage
 from raftmq.cli.commands.bench.result import Check, Figure, Latency, Result, latency_panel
@@ -46,15 +46,15 @@ def end_to_end(
     in_flight: InFlightOption = 8,
 ) -> Benchmark:
     """Measure throughput and end-to-end latency while consumers read what is being produced."""
-    setting = Setting(partitions, producers, size, batch, in_flight, Acks[acks.name], seconds, records)
+    setting = LoadSettings(partitions, producers, size, batch, in_flight, Acks[acks.name], seconds, records)
     return lambda cluster, floors: measure(cluster, floors, setting, consumers)
 
 
-async def measure(cluster: BenchCluster, floors: Floors, setting: Setting, consumers: int) -> Result:
+async def measure(cluster: BenchCluster, floors: Floors, setting: LoadSettings, consumers: int) -> Result:
     topic = await cluster.create_topic("end-to-end", setting.partitions)
     produced, read, usage = await _load(cluster, setting, topic.name, consumers)
     first = read[0]
-    checks = await produce.checked(cluster, topic.name, produced)
+    checks = await produce.check_produced_records(cluster, topic.name, produced)
     stored = sum((await cluster.high_watermarks(topic.name)).values())
     await cluster.drop_topic(topic.name)
     return Result(
@@ -69,23 +69,23 @@ async def measure(cluster: BenchCluster, floors: Floors, setting: Setting, consu
             Latency("end-to-end latency", statistics.latencies(first.samples)),
         ),
         usage=usage,
-        checks=(*checks, all_read(stored, read)),
+        checks=(*checks, check_all_read(stored, read)),
         panels=_panels(produced, first),
         payload_bytes=produced.acknowledged * setting.size,
     )
 
 
-def all_read(stored: int, read: Sequence[ConsumeResults]) -> Check:
+def check_all_read(stored: int, read: Sequence[ConsumeResults]) -> Check:
     """Check that every consumer read every record in the topic."""
     counts = [record.records for record in read]
     return Check("all read", all(count == stored for count in counts), f"{stored:,} there, read: {counts}")
 
 
 async def _load(
-    cluster: BenchCluster, setting: Setting, topic: str, consumers: int
+    cluster: BenchCluster, setting: LoadSettings, topic: str, consumers: int
 ) -> tuple[ProduceResults, list[ConsumeResults], Sequence[Usage]]:
     starts = dict.fromkeys(range(setting.partitions), 0)
-    async with working([ConsumeLoad(cluster.addresses, topic, starts)] * consumers) as readers:
+    async with run_workers([ConsumeLoad(cluster.addresses, topic, starts)] * consumers) as readers:
         for reader in readers:
             reader.begin()
         produced, usage = await produce.load(

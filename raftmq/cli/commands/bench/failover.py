@@ -13,8 +13,8 @@ import typer
 
 from raftmq.cli.commands.bench import produce
 from raftmq.cli.commands.bench.harness import BatchOption, Benchmark, SizeOption
-from raftmq.cli.commands.bench.load_generators import ProduceLoad, ProduceResults, Setting
-from raftmq.cli.commands.bench.load_processes import Worker, working
+from raftmq.cli.commands.bench.load_generators import LoadSettings, ProduceLoad, ProduceResults
+from raftmq.cli.commands.bench.load_processes import Worker, run_workers
 from raftmq.cli.commands.bench.machine_baseline import Floors
 from raftmq.cli.commands.bench.result import Check, Figure, Latency, Result
 from raftmq.cli.commands.bench.target_cluster import BenchCluster
@@ -69,15 +69,15 @@ async def measure(
 ) -> Result:
     cluster.require_own()
     topic = await cluster.create_topic("failover", 1)
-    setting = Setting(1, 1, size, batch, IN_FLIGHT, Acks.ALL, None, None)
+    setting = LoadSettings(1, 1, size, batch, IN_FLIGHT, Acks.ALL, None, None)
     load = ProduceLoad(cluster.addresses, topic.name, (0,), setting, pause_seconds=PAUSE_SECONDS)
-    async with working([load]) as (worker,):
+    async with run_workers([load]) as (worker,):
         worker.begin()
         events = await _kill_often(cluster, topic.name, kills, victim, worker)
         worker.end()
         produced = await worker.outcome()
-    checks = await produce.checked(cluster, topic.name, produced)
-    at_kill, at_return = pauses(produced, events)
+    checks = await produce.check_produced_records(cluster, topic.name, produced)
+    at_kill, at_return = ack_gap_percentiles(produced, events)
     recovery = statistics.percentiles([event.settled_at - event.restarted_at for event in events])
     return Result(
         benchmark="failover",
@@ -100,7 +100,7 @@ async def measure(
     )
 
 
-def pauses(produced: ProduceResults, events: Sequence[Kill]) -> tuple[Percentiles, Percentiles]:
+def ack_gap_percentiles(produced: ProduceResults, events: Sequence[Kill]) -> tuple[Percentiles, Percentiles]:
     """Return percentiles of the longest gap in produce acknowledgements after each kill, and after each restart."""
     at_kill = [statistics.longest_pause(produced.samples, event.killed_at, event.restarted_at) for event in events]
     at_return = [statistics.longest_pause(produced.samples, event.restarted_at, event.settled_at) for event in events]
@@ -117,10 +117,10 @@ async def _kill_often(
         await asyncio.sleep(QUIET_SECONDS + generator.random())
         node = _choose(description, victim)
         killed_at = time.monotonic()
-        await cluster.own.kill(node)
+        await cluster.own_cluster.kill(node)
         await asyncio.sleep(DOWN_SECONDS)
         restarted_at = time.monotonic()
-        await cluster.own.start(node)
+        await cluster.own_cluster.start(node)
         await cluster.wait_in_sync(topic)
         events.append(Kill(killed_at, restarted_at, time.monotonic()))
         worker.raise_if_dead()

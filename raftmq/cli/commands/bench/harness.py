@@ -114,12 +114,12 @@ def run_benchmark(setup: Setup, benchmark: Benchmark) -> None:
     async def command() -> None:
         with output.notices.status("measuring the baseline (raw gRPC and disk)"):
             floors = await measure_floor(setup.disk, FLOOR_SECONDS)
-        result = await perform(setup, benchmark, floors)
+        result = await run_on_cluster(setup, benchmark, floors)
         if setup.as_json:
             output.show_json(result.as_json())
         else:
             output.show(result.render())
-            output.notice(where_the_load_is(own=setup.cluster))
+            output.print_notice(where_the_load_is(own=setup.cluster))
         if setup.chart is not None:
             drawing = charts.render(f"raftmq bench {result.benchmark}", result.setting, result.panels)
             await asyncio.to_thread(setup.chart.write_text, drawing)
@@ -160,7 +160,7 @@ async def measure_floor(directory: Path, seconds: float) -> Floors:
     return await machine_baseline.measure(directory, seconds)
 
 
-async def perform(setup: Setup, benchmark: Benchmark, floors: Floors) -> Result:
+async def run_on_cluster(setup: Setup, benchmark: Benchmark, floors: Floors) -> Result:
     """Run one benchmark on the cluster that `setup` selects."""
     with output.notices.status("running"):
         async with bench_cluster(setup.target, setup.directory if setup.cluster else None, tls=setup.tls) as cluster:

@@ -10,7 +10,7 @@ import typer
 
 from raftmq.cli.commands.bench.harness import Benchmark, SecondsOption
 from raftmq.cli.commands.bench.machine_baseline import Floors
-from raftmq.cli.commands.bench.resource_usage import Usage, watching
+from raftmq.cli.commands.bench.resource_usage import Usage, watch_processes
 from raftmq.cli.commands.bench.result import MEGABYTE, Check, Figure, Result
 from raftmq.cli.commands.bench.target_cluster import BenchCluster
 from raftmq.cli.exit_codes import CommandError
@@ -36,12 +36,12 @@ async def measure(cluster: BenchCluster, _floors: Floors, partitions: int, secon
     topic = await cluster.create_topic("idle", partitions)
     created = time.monotonic() - began
     await asyncio.sleep(SETTLE_SECONDS)
-    epochs = await cluster.epochs(topic.name)
-    async with watching(cluster.processes) as watch:
+    epochs = await cluster.leader_epoch_sum(topic.name)
+    async with watch_processes(cluster.processes) as watch:
         await asyncio.sleep(seconds)
     usage = watch.usage()
-    elections = await cluster.epochs(topic.name) - epochs
-    figures = [*_figures(usage), Figure("time to create all partitions and elect leaders", created, "s")]
+    elections = await cluster.leader_epoch_sum(topic.name) - epochs
+    figures = [*_busiest_node_figures(usage), Figure("time to create all partitions and elect leaders", created, "s")]
     if cluster.is_own:
         figures.append(
             Figure("time to re-elect all leaders after SIGKILL of a node", await _fail_one(cluster, topic.name), "s")
@@ -56,7 +56,7 @@ async def measure(cluster: BenchCluster, _floors: Floors, partitions: int, secon
     )
 
 
-def _figures(usage: tuple[Usage, ...]) -> tuple[Figure, Figure]:
+def _busiest_node_figures(usage: tuple[Usage, ...]) -> tuple[Figure, Figure]:
     """Return the CPU and memory figures of the node that uses the most."""
     return (
         Figure("CPU of the busiest node", max(process.cpu_share for process in usage) * 100, "% of a core"),
@@ -66,8 +66,8 @@ def _figures(usage: tuple[Usage, ...]) -> tuple[Figure, Figure]:
 
 async def _fail_one(cluster: BenchCluster, topic: str) -> float:
     """Kill a node, and return the seconds until other nodes lead all of its partitions."""
-    node = NodeId(cluster.own.nodes[-1])
+    node = NodeId(cluster.own_cluster.nodes[-1])
     began = time.monotonic()
-    await cluster.own.kill(node)
+    await cluster.own_cluster.kill(node)
     await cluster.wait_leaders(topic, without=node)
     return time.monotonic() - began

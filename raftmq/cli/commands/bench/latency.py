@@ -11,7 +11,7 @@ from raftmq.cli.commands.bench.harness import AcksOption, Benchmark, SecondsOpti
 from raftmq.cli.commands.bench.load_processes import Signals
 from raftmq.cli.commands.bench.machine_baseline import Floors
 from raftmq.cli.commands.bench.result import Figure, Latency, Result, latency_panel
-from raftmq.cli.commands.bench.target_cluster import BenchCluster, counted
+from raftmq.cli.commands.bench.target_cluster import BenchCluster, check_record_count
 from raftmq.cli.commands.produce import AcksName
 from raftmq.client import Acks
 from raftmq.common.frozen_dataclass import frozen
@@ -47,7 +47,7 @@ class SequentialLoad:
             connect(self.addresses) as client,
             client.producer(self.topic, acks=self.acks, linger_ms=0) as producer,
         ):
-            await signals.started()
+            await signals.wait_for_start()
             results.began = now = time.monotonic()
             while now - results.began < self.seconds:
                 receipt = await producer.send(value, partition=0)
@@ -68,7 +68,7 @@ async def measure(cluster: BenchCluster, floors: Floors, size: int, acks: Acks, 
     topic = await cluster.create_topic("latency", 1)
     load = SequentialLoad(cluster.addresses, topic.name, size, acks, seconds)
     (results,), usage = await cluster.run({"producer": load})
-    check = await counted(cluster, topic.name, len(results.samples), 0)
+    check = await check_record_count(cluster, topic.name, len(results.samples), 0)
     await cluster.drop_topic(topic.name)
     return Result(
         benchmark="latency",

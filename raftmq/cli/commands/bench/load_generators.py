@@ -58,7 +58,7 @@ class ProduceResults:
 
 
 @frozen
-class Setting:
+class LoadSettings:
     """The benchmark parameters that the user chose on the command line."""
 
     partitions: int
@@ -97,7 +97,7 @@ class Setting:
                 topic.name,
                 numbers[position :: self.producers] or [numbers[position % len(numbers)]],
                 self,
-                None if self.records is None else _share(self.records, position, self.producers),
+                None if self.records is None else _even_share(self.records, position, self.producers),
             )
             for position in range(self.producers)
         ]
@@ -110,7 +110,7 @@ class ProduceLoad:
     addresses: str
     topic: str
     partitions: Sequence[int]
-    setting: Setting
+    setting: LoadSettings
     records: int | None = None
     """The number of records that this producer sends."""
     pause_seconds: float = 0.0
@@ -125,12 +125,12 @@ class ProduceLoad:
             client.producer(self.topic, acks=acks, buffer_bytes=BUFFER_BYTES, max_in_flight=window) as producer,
         ):
             feeding = _Feeder(self, producer, signals)
-            await signals.started()
+            await signals.wait_for_start()
             await feeding.feed_all()
         return feeding.produced
 
 
-def together(outcomes: Sequence[ProduceResults]) -> ProduceResults:
+def merge_results(outcomes: Sequence[ProduceResults]) -> ProduceResults:
     """Merge the results of all producers into one, with the start time of the earliest producer."""
     return ProduceResults(
         began=min(outcome.began for outcome in outcomes),
@@ -142,7 +142,7 @@ def together(outcomes: Sequence[ProduceResults]) -> ProduceResults:
     )
 
 
-def _share(total: int, position: int, shares: int) -> int:
+def _even_share(total: int, position: int, shares: int) -> int:
     return total // shares + (position < total % shares)
 
 
@@ -166,7 +166,7 @@ class _Feeder:
         await self._producer.flush()
         await asyncio.sleep(0)  # receipt callbacks run in the next event loop iteration
 
-    def _take(self, wanted: int) -> int:
+    def _take_send_quota(self, wanted: int) -> int:
         """Return how many records may be sent now, or 0 once the workload's duration or record count is used up."""
         if self._signals.ending.is_set():
             return 0
@@ -183,7 +183,7 @@ class _Feeder:
         while True:
             await slots.acquire()
             await self._slots.acquire()
-            count = self._take(self._setting.batch)
+            count = self._take_send_quota(self._setting.batch)
             if not count:
                 self._slots.release()
                 return
@@ -192,11 +192,11 @@ class _Feeder:
             head = NewRecord(STAMP.pack(enqueued_at) + self._heads[turn % VARIANTS])
             records = [head, *self._tails[turn % VARIANTS][: count - 1]]
             future = await self._producer.enqueue_batch(records, partition)
-            future.add_done_callback(partial(self._batch_settled, partition, count, enqueued_at / 1e9, slots))
+            future.add_done_callback(partial(self._on_batch_settled, partition, count, enqueued_at / 1e9, slots))
             if self._plan.pause_seconds:
                 await asyncio.sleep(self._plan.pause_seconds)
 
-    def _batch_settled(
+    def _on_batch_settled(
         self,
         partition: int,
         count: int,
@@ -213,7 +213,7 @@ class _Feeder:
 
     async def _feed_records(self, partition: int) -> None:
         turn = partition
-        while self._take(1):
+        while self._take_send_quota(1):
             turn += 1
             value = STAMP.pack(time.monotonic_ns()) + self._heads[turn % VARIANTS]
             future = await self._producer.enqueue(value, partition=partition)
@@ -260,7 +260,7 @@ class ConsumeLoad:
     async def run(self, signals: Signals) -> ConsumeResults:
         consumed = ConsumeResults()
         async with connect(self.addresses) as client:
-            await signals.started()
+            await signals.wait_for_start()
             consumed.began = time.monotonic()
             consumer = client.consumer(self.topic, start=self.starts, partitions=sorted(self.starts), until=self.ends)
             async with consumer:

@@ -15,7 +15,7 @@ from raftmq.testing.load.processes import Signals as Signals
 
 
 class Worker(processes.Worker[OutcomeT]):
-    """A load generator process whose failure ends the command with a CommandError. `working` creates it."""
+    """A load generator process whose failure ends the command with a CommandError. `run_workers` creates it."""
 
     preloaded = ("raftmq.cli.commands.bench.load_generators", "raftmq.cli.commands.bench.machine_baseline")
 
@@ -24,7 +24,7 @@ class Worker(processes.Worker[OutcomeT]):
 
 
 @asynccontextmanager
-async def working(loads: Sequence[Load[OutcomeT]]) -> AsyncIterator[tuple[Worker[OutcomeT], ...]]:
+async def run_workers(loads: Sequence[Load[OutcomeT]]) -> AsyncIterator[tuple[Worker[OutcomeT], ...]]:
     """Start one process per benchmark workload, and wait until all are ready. They are stopped when the block ends."""
     workers = tuple(Worker(load) for load in loads)
     try:
@@ -43,6 +43,6 @@ async def run_all(workers: Sequence[Worker[OutcomeT]]) -> list[OutcomeT]:
     return [await worker.outcome() for worker in workers]
 
 
-def certificate() -> str | None:
+def client_certificate() -> str | None:
     """Return the certificate file with which this process connects, or None if the nodes use plain text."""
     return os.environ.get(TLS_VARIABLE) or None

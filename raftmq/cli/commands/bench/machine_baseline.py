@@ -13,7 +13,7 @@ from typing import Any
 import grpc
 import grpc.aio
 
-from raftmq.cli.commands.bench.load_processes import Signals, working
+from raftmq.cli.commands.bench.load_processes import Signals, run_workers
 from raftmq.cli.commands.bench.result import MEGABYTE, Figure, Floor, Latency, Result
 from raftmq.common.frozen_dataclass import frozen
 from raftmq.testing.cluster_launcher import free_ports
@@ -80,20 +80,20 @@ async def measure(directory: Path, seconds: float) -> Floors:
     The six measurements run one after another, for `seconds` each. Files are created in `directory`.
     """
     (port,) = free_ports(1)
-    async with working([Echo(port)]) as (server,):
+    async with run_workers([Echo(port)]) as (server,):
         server.begin()
         async with grpc.aio.insecure_channel(f"127.0.0.1:{port}", options=OPTIONS) as channel:
             unary = channel.unary_unary(UNARY, None, None)
             await unary(b"", wait_for_ready=True)
-            sequential = await _unary(unary, 1, seconds)
-            many = await _unary(unary, MANY, seconds)
-            small = await _stream(channel, MESSAGE, seconds)
-            large = await _stream(channel, BATCH, seconds)
+            sequential = await _time_unary_calls(unary, 1, seconds)
+            many = await _time_unary_calls(unary, MANY, seconds)
+            small = await _measure_stream_rate(channel, MESSAGE, seconds)
+            large = await _measure_stream_rate(channel, BATCH, seconds)
     sync_small, sync_large = [await asyncio.to_thread(_sync, directory, size, seconds) for size in WRITES]
     return Floors(percentiles(sequential), len(many) / seconds, small, large, sync_small, sync_large)
 
 
-async def _unary(call: Callable[[bytes], Awaitable[bytes]], in_flight: int, seconds: float) -> list[float]:
+async def _time_unary_calls(call: Callable[[bytes], Awaitable[bytes]], in_flight: int, seconds: float) -> list[float]:
     """Make unary calls for `seconds`, and return the latency of each."""
     latencies: list[float] = []
     end = time.monotonic() + seconds
@@ -108,7 +108,7 @@ async def _unary(call: Callable[[bytes], Awaitable[bytes]], in_flight: int, seco
     return latencies
 
 
-async def _stream(channel: grpc.aio.Channel, size: int, seconds: float) -> float:
+async def _measure_stream_rate(channel: grpc.aio.Channel, size: int, seconds: float) -> float:
     """Echo messages on a stream for `seconds`, and return the messages per second."""
     message = os.urandom(size)
     stream = channel.stream_stream(STREAM, None, None)(None)
@@ -173,7 +173,7 @@ class Echo:
         server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler("bench.Echo", methods),))
         server.add_insecure_port(f"127.0.0.1:{self.port}")
         await server.start()
-        await signals.started()
+        await signals.wait_for_start()
         await signals.ending.wait()
         await server.stop(None)
 

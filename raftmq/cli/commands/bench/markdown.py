@@ -9,7 +9,7 @@ from importlib.metadata import version
 from itertools import zip_longest
 from pathlib import Path
 
-from raftmq.cli.commands.bench.result import MEGABYTE, Result, milliseconds
+from raftmq.cli.commands.bench.result import MEGABYTE, Result, format_milliseconds
 from raftmq.cli.exit_codes import CommandError, ExitCode
 
 BEGIN = "<!-- bench: begin, written by `make bench` -->"
@@ -21,13 +21,13 @@ CELL_WORDS_MAX = 25
 SUMMARY_COLUMNS = ("Benchmark", "Result", "Median / 99th percentile, ms")
 
 
-def document(results: Sequence[Result], machine: str, note: str, day: str, version: str) -> str:
+def format_report(results: Sequence[Result], machine: str, note: str, day: str, version: str) -> str:
     """Format all benchmark results as a Markdown report for the documentation."""
     table = _table(COLUMNS, (part for result in results for part in split_row(row(result))))
     return f"These results of raftmq {version} were measured in one run on {day}, on {machine}; {note}.\n\n{table}"
 
 
-def summary(results: Iterable[tuple[str, Result]], machine: str, note: str, day: str) -> str:
+def format_summary_table(results: Iterable[tuple[str, Result]], machine: str, note: str, day: str) -> str:
     """Format a Markdown table with one row per benchmark, for the README."""
     table = _table(SUMMARY_COLUMNS, (summary_row(name, result) for name, result in results))
     return f"{table}\n\nMeasured on {day}, in one run, on {machine}; {note}."
@@ -36,23 +36,26 @@ def summary(results: Iterable[tuple[str, Result]], machine: str, note: str, day:
 def summary_row(name: str, result: Result) -> tuple[str, ...]:
     """Return a benchmark's row in the summary table, with its first measured value and its first latency, if any."""
     spread = result.latencies[0].percentiles if result.latencies else None
-    times = "" if spread is None else f"{milliseconds(spread.p50)} / {milliseconds(spread.p99)}"
+    times = "" if spread is None else f"{format_milliseconds(spread.p50)} / {format_milliseconds(spread.p99)}"
     return (name, f"{result.figures[0].name} {result.figures[0]}", times)
 
 
 def row(result: Result) -> tuple[str, ...]:
-    ratios = [*(figure.against for figure in result.figures), *(latency.against for latency in result.latencies)]
+    ratios = [
+        *(figure.baseline_comparison for figure in result.figures),
+        *(latency.baseline_comparison for latency in result.latencies),
+    ]
     return (
         result.benchmark,
         result.setting,
         "<br>".join(f"{figure.name} {figure}".strip() for figure in result.figures),
         "<br>".join(filter(None, ratios)),
         "<br>".join(
-            f"{latency.name} {'/'.join(milliseconds(v) for v in (s.p50, s.p99, s.maximum))}"
+            f"{latency.name} {'/'.join(format_milliseconds(v) for v in (s.p50, s.p99, s.maximum))}"
             for latency in result.latencies
             for s in (latency.percentiles,)
         ),
-        _most(result),
+        _format_peak_usage(result),
     )
 
 
@@ -85,7 +88,7 @@ def _table(columns: tuple[str, ...], rows: Iterable[tuple[str, ...]]) -> str:
     return "\n".join(f"| {' | '.join(cell.replace('|', '/') for cell in cells)} |" for cells in lines)
 
 
-def _most(result: Result) -> str:
+def _format_peak_usage(result: Result) -> str:
     nodes = [usage for usage in result.usage if usage.name.startswith("node ")]
     if not nodes:
         return ""
@@ -110,12 +113,12 @@ def describe_machine() -> str:
     cores = len(os.sched_getaffinity(0))
     libraries = ", ".join(f"{name} {version(name)}" for name in ("grpcio", "rocksdict", "uvloop"))
     return (
-        f"{cores} core{'' if cores == 1 else 's'} of {_processor()}, {_memory_bytes() / GIBIBYTE:.0f} GiB memory, "
+        f"{cores} core{'' if cores == 1 else 's'} of {_cpu_model()}, {_memory_bytes() / GIBIBYTE:.0f} GiB memory, "
         f"Linux {platform.release()}, Python {platform.python_version()}, {libraries}"
     )
 
 
-def _processor() -> str:
+def _cpu_model() -> str:
     try:
         lines = Path("/proc/cpuinfo").read_text().splitlines()
     except OSError:

@@ -15,11 +15,11 @@ from raftmq.cli.commands.bench.harness import (
     SecondsOption,
     SizeOption,
 )
-from raftmq.cli.commands.bench.load_generators import ProduceResults, Setting, together
+from raftmq.cli.commands.bench.load_generators import LoadSettings, ProduceResults, merge_results
 from raftmq.cli.commands.bench.machine_baseline import Floors
 from raftmq.cli.commands.bench.resource_usage import Usage
 from raftmq.cli.commands.bench.result import MEGABYTE, Check, Figure, Latency, Result, latency_panel
-from raftmq.cli.commands.bench.target_cluster import BenchCluster, counted
+from raftmq.cli.commands.bench.target_cluster import BenchCluster, check_record_count
 from raftmq.cli.commands.produce import AcksName
 from raftmq.cli.exit_codes import CommandError
 from raftmq.client import Acks
@@ -41,16 +41,16 @@ def produce(
     in_flight: InFlightOption = 8,
 ) -> Benchmark:
     """Measure maximum produce throughput, and the resources that the nodes use meanwhile."""
-    setting = Setting(partitions, producers, size, batch, in_flight, Acks[acks.name], seconds, records)
+    setting = LoadSettings(partitions, producers, size, batch, in_flight, Acks[acks.name], seconds, records)
     return lambda cluster, floors: measure(cluster, floors, setting)
 
 
-async def measure(cluster: BenchCluster, floors: Floors, setting: Setting) -> Result:
+async def measure(cluster: BenchCluster, floors: Floors, setting: LoadSettings) -> Result:
     topic = await cluster.create_topic("produce", setting.partitions)
-    epochs = await cluster.epochs(topic.name)
+    epochs = await cluster.leader_epoch_sum(topic.name)
     produced, usage = await load(cluster, setting, topic.name)
-    elections = await cluster.epochs(topic.name) - epochs
-    checks = await checked(cluster, topic.name, produced)
+    elections = await cluster.leader_epoch_sum(topic.name) - epochs
+    checks = await check_produced_records(cluster, topic.name, produced)
     await cluster.drop_topic(topic.name)
     return Result(
         benchmark="produce",
@@ -65,7 +65,7 @@ async def measure(cluster: BenchCluster, floors: Floors, setting: Setting) -> Re
 
 
 async def load(
-    cluster: BenchCluster, setting: Setting, topic: str, others: Mapping[str, int] | None = None
+    cluster: BenchCluster, setting: LoadSettings, topic: str, others: Mapping[str, int] | None = None
 ) -> tuple[ProduceResults, Sequence[Usage]]:
     """Produce to a topic, and measure the resource usage. `others` are further processes (name and pid) to watch.
 
@@ -74,8 +74,8 @@ async def load(
     description = await cluster.client.admin.describe_topic(topic)
     loads = enumerate(setting.loads(cluster.addresses, description), 1)
     producers = {f"producer {position}": load for position, load in loads}
-    outcomes, usage = await cluster.run(producers, others, warm_up(setting))
-    produced = together(outcomes)
+    outcomes, usage = await cluster.run(producers, others, warm_up_seconds(setting))
+    produced = merge_results(outcomes)
     if not produced.samples:
         raise CommandError(
             f"the benchmark failed because no record was acknowledged; errors: {dict(produced.failures)}"
@@ -83,19 +83,19 @@ async def load(
     return produced, usage
 
 
-def warm_up(setting: Setting) -> float:
+def warm_up_seconds(setting: LoadSettings) -> float:
     """Return the warm-up time in seconds, during which the nodes' memory growth is not measured."""
     return min(WARM_UP_SHARE * (setting.seconds or 0.0), WARM_UP_SECONDS_MAX)
 
 
-async def checked(cluster: BenchCluster, topic: str, produced: ProduceResults) -> tuple[Check, ...]:
+async def check_produced_records(cluster: BenchCluster, topic: str, produced: ProduceResults) -> tuple[Check, ...]:
     """Run the produce benchmark's correctness checks: no record failed, and the topic has all acknowledged records.
 
     The topic must have been empty before the benchmark.
     """
     failed = ", ".join(f"{count:,} {reason}" for reason, count in sorted(produced.failures.items()))
     return (
-        await counted(cluster, topic, produced.acknowledged, produced.unknown),
+        await check_record_count(cluster, topic, produced.acknowledged, produced.unknown),
         Check("none failed", not failed, failed or f"{produced.acknowledged:,} records"),
     )
 

@@ -13,14 +13,14 @@ import grpc.aio
 import typer
 
 from raftmq.cli.commands.bench import produce
-from raftmq.cli.commands.bench.connection import dialled
+from raftmq.cli.commands.bench.connection import open_channels
 from raftmq.cli.commands.bench.harness import PartitionsOption, SecondsOption, SizeOption
-from raftmq.cli.commands.bench.load_generators import Setting
-from raftmq.cli.commands.bench.load_processes import Signals, run_all, working
+from raftmq.cli.commands.bench.load_generators import LoadSettings
+from raftmq.cli.commands.bench.load_processes import Signals, run_all, run_workers
 from raftmq.cli.commands.bench.machine_baseline import Floors
 from raftmq.cli.commands.bench.resource_usage import Usage
 from raftmq.cli.commands.bench.result import MEGABYTE, Check, Figure, Latency, Result, latency_panel
-from raftmq.cli.commands.bench.target_cluster import BenchCluster, counted
+from raftmq.cli.commands.bench.target_cluster import BenchCluster, check_record_count
 from raftmq.cli.exit_codes import CommandError
 from raftmq.cli.output import plural
 from raftmq.client import Acks, TopicDescription
@@ -80,17 +80,17 @@ class QueueBenchmark:
         )
 
     @property
-    def backlog(self) -> Setting:
+    def backlog(self) -> LoadSettings:
         batch = max(100_000 // self.size, 1)
-        return Setting(self.partitions, 1, self.size, batch, 8, Acks.ALL, None, self.messages)
+        return LoadSettings(self.partitions, 1, self.size, batch, 8, Acks.ALL, None, self.messages)
 
     async def __call__(self, cluster: BenchCluster, floors: Floors) -> Result:
         topic = await cluster.create_topic("queue", self.partitions)
         await produce.load(cluster, self.backlog, topic.name)
         stored = sum((await cluster.high_watermarks(topic.name)).values())
         parts = [
-            await _work(cluster, floors, self, topic),
-            await _hold(cluster, self, topic, stored),
+            await _measure_work(cluster, floors, self, topic),
+            await _measure_hold(cluster, self, topic, stored),
             await _schedule(cluster, self),
             await _commit(cluster, floors, self),
         ]
@@ -122,7 +122,9 @@ class Part:
 # -- receive and ack ---------------------------------------------------------------------------------------------
 
 
-async def _work(cluster: BenchCluster, floors: Floors, setting: QueueBenchmark, topic: TopicDescription) -> Part:
+async def _measure_work(
+    cluster: BenchCluster, floors: Floors, setting: QueueBenchmark, topic: TopicDescription
+) -> Part:
     load = await _receive_load(cluster, setting, topic, WORK, setting.messages, setting.seconds)
     (taken,), usage = await cluster.run({"workers": load})
     if not taken.settled:
@@ -137,13 +139,16 @@ async def _work(cluster: BenchCluster, floors: Floors, setting: QueueBenchmark, 
             Latency("Receive", statistics.percentiles([sample.latency for sample in taken.received])),
             Latency("Ack", statistics.percentiles([sample.latency for sample in taken.settled]), floors.durable_call),
         ),
-        checks=(*_given_once(taken, "worked on"), _acknowledged(taken, await _counts(cluster, topic.name, WORK))),
+        checks=(
+            *_check_delivered_once(taken, "worked on"),
+            _check_acknowledgement_count(taken, await _counts(cluster, topic.name, WORK)),
+        ),
         usage=usage,
         panels=_panels(taken),
     )
 
 
-def _given_once(taken: ReceiveResults, what: str) -> tuple[Check, Check]:
+def _check_delivered_once(taken: ReceiveResults, what: str) -> tuple[Check, Check]:
     failed = ", ".join(f"{count:,} {reason}" for reason, count in sorted(taken.failures.items()))
     twice = taken.messages - taken.different
     return (
@@ -152,14 +157,14 @@ def _given_once(taken: ReceiveResults, what: str) -> tuple[Check, Check]:
     )
 
 
-def _acknowledged(taken: ReceiveResults, counts: Sequence[QueueCounts]) -> Check:
+def _check_acknowledgement_count(taken: ReceiveResults, counts: Sequence[QueueCounts]) -> Check:
     """Check that the broker counted as many acknowledgements as the workers did.
 
     The broker's count may be higher by the number of acknowledgements whose outcome is unknown.
     """
     done = sum(partition.acked for partition in counts)
-    passed = taken.acknowledged <= done <= taken.acknowledged + taken.unknown
-    return Check("worked on: counted", passed, f"{taken.acknowledged:,} acknowledged; the group counts {done:,}")
+    passed = taken.acknowledged_count <= done <= taken.acknowledged_count + taken.unknown
+    return Check("worked on: counted", passed, f"{taken.acknowledged_count:,} acknowledged; the group counts {done:,}")
 
 
 def _panels(taken: ReceiveResults) -> tuple[Panel, ...]:
@@ -175,7 +180,7 @@ def _panels(taken: ReceiveResults) -> tuple[Panel, ...]:
 # -- messages that are leased and not acknowledged -------------------------------------------------------------------
 
 
-async def _hold(cluster: BenchCluster, setting: QueueBenchmark, topic: TopicDescription, stored: int) -> Part:
+async def _measure_hold(cluster: BenchCluster, setting: QueueBenchmark, topic: TopicDescription, stored: int) -> Part:
     load = await _receive_load(cluster, setting, topic, HOLD, stored, HOLD_SECONDS_MAX)
     (taken,), usage = await cluster.run({"workers": load})
     leased = sum(partition.leased for partition in await _counts(cluster, topic.name, HOLD))
@@ -192,7 +197,7 @@ async def _hold(cluster: BenchCluster, setting: QueueBenchmark, topic: TopicDesc
         figures=figures,
         checks=(
             Check("held: counted", leased == stored, f"{stored:,} received; the group counts {leased:,} leased"),
-            *_given_once(taken, "held"),
+            *_check_delivered_once(taken, "held"),
         ),
         notes=(f"memory while they were leased: {sizes}",) if nodes else (),
     )
@@ -204,10 +209,10 @@ async def _hold(cluster: BenchCluster, setting: QueueBenchmark, topic: TopicDesc
 async def _schedule(cluster: BenchCluster, setting: QueueBenchmark) -> Part:
     topic = await cluster.create_topic("scheduled", setting.partitions)
     load = await _receive_load(cluster, setting, topic, WORK, SCHEDULED, LATE_SECONDS_MAX)
-    async with working([load]) as workers:
+    async with run_workers([load]) as workers:
         due, spare = await _write_scheduled(cluster, topic, setting.size)
         (taken,) = await run_all(workers)
-    count_check = await counted(cluster, topic.name, SCHEDULED, 0)
+    count_check = await check_record_count(cluster, topic.name, SCHEDULED, 0)
     await cluster.drop_topic(topic.name)
     if not taken.received:
         raise CommandError(f"no scheduled record was delivered; errors: {dict(taken.failures)}")
@@ -228,7 +233,7 @@ async def _schedule(cluster: BenchCluster, setting: QueueBenchmark) -> Part:
                 earliest >= 0,
                 f"the first {earliest * 1000:,.0f} ms after it was due",
             ),
-            *_given_once(taken, "scheduled"),
+            *_check_delivered_once(taken, "scheduled"),
             count_check._replace(name="scheduled: counted"),
         ),
     )
@@ -261,16 +266,16 @@ async def _commit(cluster: BenchCluster, floors: Floors, setting: QueueBenchmark
     nodes = await cluster.addresses_of_nodes()
     leader = (await cluster.leaders(topic))[0]
     load = CommitLoad(topic.name, group, leader, nodes[coordinator], setting.size, setting.seconds / 2)
-    async with working([load]) as workers:
+    async with run_workers([load]) as workers:
         (outcome,) = await run_all(workers)
-    count_check = await counted(cluster, topic.name, len(outcome.produced), 0)
+    count_check = await check_record_count(cluster, topic.name, len(outcome.produced), 0)
     committed = (await cluster.client.groups.committed(group))[(topic.name, 0)].offset
     await cluster.client.groups.delete(group)
     await cluster.drop_topic(topic.name)
-    return _compared(outcome, floors, count_check, committed)
+    return _latency_comparison(outcome, floors, count_check, committed)
 
 
-def _compared(outcome: CommitLatencies, floors: Floors, count_check: Check, committed: int) -> Part:
+def _latency_comparison(outcome: CommitLatencies, floors: Floors, count_check: Check, committed: int) -> Part:
     produced = statistics.percentiles(outcome.produced)
     commits = statistics.percentiles(outcome.committed)
     last = len(outcome.committed)
@@ -338,7 +343,7 @@ class ReceiveResults:
         return sum(sample.records for sample in self.received)
 
     @property
-    def acknowledged(self) -> int:
+    def acknowledged_count(self) -> int:
         return sum(sample.records for sample in self.settled)
 
 
@@ -362,12 +367,12 @@ class ReceiveLoad:
     _seen: set[int] = field(default_factory=set)
 
     async def run(self, signals: Signals) -> ReceiveResults:
-        async with dialled(set(self.leaders.values())) as channels:
+        async with open_channels(set(self.leaders.values())) as channels:
             stubs = [
                 (partition, queue_pb2_grpc.QueueStub(channels[address]))
                 for partition, address in sorted(self.leaders.items())
             ]
-            await signals.started()
+            await signals.wait_for_start()
             self._taken.began = time.monotonic()
             await asyncio.gather(*(self._work(stubs, position) for position in range(self.workers)))
         self._taken.different = len(self._seen)
@@ -453,10 +458,10 @@ class CommitLoad:
             acks=types_pb2.ACKS_ALL,
             no_forward=True,
         )
-        async with dialled({self.leader, self.coordinator}) as channels:
+        async with open_channels({self.leader, self.coordinator}) as channels:
             broker = broker_pb2_grpc.BrokerStub(channels[self.leader])
             groups = groups_pb2_grpc.GroupsStub(channels[self.coordinator])
-            await signals.started()
+            await signals.wait_for_start()
             began = now = time.monotonic()
             while now - began < self.seconds:
                 await broker.Produce(request, timeout=DEADLINE_SECONDS)

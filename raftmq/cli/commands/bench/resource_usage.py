@@ -18,7 +18,7 @@ _PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
 
 
 @frozen
-class Reading:
+class ResourceReading:
     """The resource counters of one process at one moment."""
 
     at: float
@@ -46,17 +46,17 @@ class Usage:
     written_bytes: int
 
 
-def read(pid: int) -> Reading:
+def read(pid: int) -> ResourceReading:
     """Read the counters of a process. Raises OSError if it does not exist."""
     process = Path("/proc") / str(pid)
     fields = (process / "stat").read_text().rpartition(")")[2].split()
     # Fields 14 and 15 of proc(5); the first two, with the name in parentheses, are cut off.
     ticks = int(fields[11]) + int(fields[12])
     pages = int((process / "statm").read_text().split()[1])
-    return Reading(time.monotonic(), ticks / _TICKS_PER_SECOND, pages * _PAGE_BYTES, _written(process))
+    return ResourceReading(time.monotonic(), ticks / _TICKS_PER_SECOND, pages * _PAGE_BYTES, _bytes_written(process))
 
 
-def _written(process: Path) -> int:
+def _bytes_written(process: Path) -> int:
     with suppress(OSError):  # a kernel without accounting, or another user's process
         for line in (process / "io").read_text().splitlines():
             name, _, value = line.partition(": ")
@@ -65,7 +65,7 @@ def _written(process: Path) -> int:
     return 0
 
 
-def summarise(name: str, readings: Sequence[Reading], warm_up: float = 0.0) -> Usage:
+def summarise(name: str, readings: Sequence[ResourceReading], warm_up: float = 0.0) -> Usage:
     """Summarize non-empty, chronological `readings`. Memory growth is measured after `warm_up` seconds."""
     first = readings[0]
     last = readings[-1]
@@ -88,7 +88,7 @@ class Watch:
     def __init__(self, processes: Mapping[str, int], warm_up: float = 0.0) -> None:
         self._processes = dict(processes)
         self._warm_up = warm_up
-        self._readings: dict[str, list[Reading]] = {name: [] for name in processes}
+        self._readings: dict[str, list[ResourceReading]] = {name: [] for name in processes}
 
     def sample(self) -> None:
         for name, pid in self._processes.items():
@@ -101,7 +101,7 @@ class Watch:
 
 
 @asynccontextmanager
-async def watching(processes: Mapping[str, int], warm_up: float = 0.0) -> AsyncIterator[Watch]:
+async def watch_processes(processes: Mapping[str, int], warm_up: float = 0.0) -> AsyncIterator[Watch]:
     """Sample processes (name and pid) at the start, every second, and at the end of the block.
 
     Memory growth excludes the first `warm_up` seconds.

@@ -10,7 +10,7 @@ import typer
 
 from raftmq.cli.commands.bench import produce
 from raftmq.cli.commands.bench.harness import Benchmark, PartitionsOption, SizeOption
-from raftmq.cli.commands.bench.load_generators import Setting
+from raftmq.cli.commands.bench.load_generators import LoadSettings
 from raftmq.cli.commands.bench.machine_baseline import Floors
 from raftmq.cli.commands.bench.result import MEGABYTE, Figure, Floor, Result
 from raftmq.cli.commands.bench.target_cluster import BenchCluster
@@ -36,13 +36,13 @@ def restart(
 async def measure(cluster: BenchCluster, _floors: Floors, volume: int, *, size: int, partitions: int) -> Result:
     cluster.require_own()
     records = max(volume * MEGABYTE // size, 1)
-    setting = Setting(partitions, 1, size, max(BATCH_BYTES // size, 1), 8, Acks.ALL, None, records)
+    setting = LoadSettings(partitions, 1, size, max(BATCH_BYTES // size, 1), 8, Acks.ALL, None, records)
     topic = (await cluster.create_topic("restart", partitions)).name
     empty, _ = await _restart_one(cluster, topic)
     produced, _ = await produce.load(cluster, setting, topic)
     answering, in_sync = await _restart_one(cluster, topic)
     everything = await _restart_all(cluster, topic)
-    checks = await produce.checked(cluster, topic, produced)
+    checks = await produce.check_produced_records(cluster, topic, produced)
     floor = Floor("an empty node", empty)
     return Result(
         benchmark="restart",
@@ -61,11 +61,11 @@ async def _restart_one(cluster: BenchCluster, topic: str) -> tuple[float, float]
     description = await cluster.wait_in_sync(topic)
     led = Counter(p.leader for p in description.partitions if p.leader is not None)
     node = NodeId(min(led, key=lambda node: (-led[node], node)))
-    await cluster.own.kill(node)
+    await cluster.own_cluster.kill(node)
     await cluster.wait_leaders(topic, without=node)
     began = time.monotonic()
-    await cluster.own.start(node)
-    await cluster.own.wait_answering(node)
+    await cluster.own_cluster.start(node)
+    await cluster.own_cluster.wait_answering(node)
     answered = time.monotonic()
     await cluster.wait_in_sync(topic)
     return answered - began, time.monotonic() - began
@@ -73,10 +73,10 @@ async def _restart_one(cluster: BenchCluster, topic: str) -> tuple[float, float]
 
 async def _restart_all(cluster: BenchCluster, topic: str) -> float:
     """Restart all nodes, and return the seconds until every partition has a leader that serves its offsets."""
-    for node in cluster.own.nodes:
-        await cluster.own.kill(node)
+    for node in cluster.own_cluster.nodes:
+        await cluster.own_cluster.kill(node)
     began = time.monotonic()
-    await cluster.own.start_all()
+    await cluster.own_cluster.start_all()
     await cluster.wait_in_sync(topic)
     await cluster.high_watermarks(topic)
     return time.monotonic() - began

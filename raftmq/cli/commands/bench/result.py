@@ -52,14 +52,14 @@ class Figure:
         return self.value / self.floor.value if self.floor is not None and self.floor.value else None
 
     def __str__(self) -> str:
-        return f"{number(self.value)} {self.unit}".rstrip()
+        return f"{format_number(self.value)} {self.unit}".rstrip()
 
     @property
-    def against(self) -> str:
+    def baseline_comparison(self) -> str:
         """Describes the value relative to the machine's baseline, as in "0.50 of NAME (2 ms)", or is "" without one."""
         if self.floor is None or self.ratio is None:
             return ""
-        return f"{self.ratio:.2f} of {self.floor.name} ({number(self.floor.value)} {self.unit})"
+        return f"{self.ratio:.2f} of {self.floor.name} ({format_number(self.floor.value)} {self.unit})"
 
 
 @frozen
@@ -76,10 +76,10 @@ class Latency:
         return self.percentiles.p50 / self.floor.value if self.floor is not None and self.floor.value else None
 
     @property
-    def against(self) -> str:
+    def baseline_comparison(self) -> str:
         if self.floor is None or self.ratio is None:
             return ""
-        return f"{self.ratio:.2f} of {self.floor.name} ({milliseconds(self.floor.value)} ms)"
+        return f"{self.ratio:.2f} of {self.floor.name} ({format_milliseconds(self.floor.value)} ms)"
 
 
 @frozen
@@ -123,7 +123,7 @@ class Result:
 
     def _parts(self) -> Iterator[RenderableType]:
         title = f"{self.benchmark}: {self.setting}"
-        rows = [(figure.name, str(figure), figure.against) for figure in self.figures]
+        rows = [(figure.name, str(figure), figure.baseline_comparison) for figure in self.figures]
         yield Text(title, style="bold")
         yield output.table("", ("", "#figure", "ratio to the baseline"), rows)
         if self.latencies:
@@ -152,7 +152,7 @@ def latency_panel(title: str, samples: Sequence[Sample], began: float) -> Panel:
     return Panel(title, "ms", (Line("p50", median), Line("p99", tail)))
 
 
-def number(value: float) -> str:
+def format_number(value: float) -> str:
     """Format a number with three significant digits, or fewer if it has no more."""
     if value == int(value):
         return f"{int(value):,}"
@@ -161,11 +161,11 @@ def number(value: float) -> str:
     return f"{value:,.1f}" if abs(value) < 100 else f"{value:,.0f}"
 
 
-def milliseconds(seconds: float) -> str:
-    return number(seconds * 1000)
+def format_milliseconds(seconds: float) -> str:
+    return format_number(seconds * 1000)
 
 
 def _latency_row(latency: Latency) -> tuple[str, ...]:
     spread = latency.percentiles
-    times = (milliseconds(value) for value in (spread.p50, spread.p99, spread.maximum))
-    return (latency.name, *times, latency.against)
+    times = (format_milliseconds(value) for value in (spread.p50, spread.p99, spread.maximum))
+    return (latency.name, *times, latency.baseline_comparison)

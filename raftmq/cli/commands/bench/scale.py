@@ -149,9 +149,9 @@ class ScaleRun:
 
     async def measure(self) -> Result:
         for parts, measure in (
-            ({Part.WRITES, Part.DELETION}, self._records_on_disk),
-            ({Part.RETENTION}, self._retention),
-            ({Part.ENTRIES, Part.DEAD_LETTERS, Part.IDS, Part.BACKUP}, self._state),
+            ({Part.WRITES, Part.DELETION}, self._measure_records_on_disk),
+            ({Part.RETENTION}, self._measure_retention),
+            ({Part.ENTRIES, Part.DEAD_LETTERS, Part.IDS, Part.BACKUP}, self._measure_state),
         ):
             if not parts.isdisjoint(self.parts):
                 async with watched_node(self.directory, self.quiet_seconds) as node:
@@ -161,19 +161,19 @@ class ScaleRun:
     def _report(self, name: str, value: float, unit: str, floor: Floor | None = None) -> None:
         """Add a figure, and print it at once, because a run takes long."""
         self._figures.append(figure := Figure(name, value, unit, floor))
-        output.notice(f"{name}: {figure}")
+        output.print_notice(f"{name}: {figure}")
 
     def _expect(self, name: str, actual: int, expected: int) -> None:
         self._checks.append(Check(name, actual == expected, f"found {actual:,} of {expected:,}"))
 
     # -- the disk ----------------------------------------------------------------------------------------------------
 
-    async def _records_on_disk(self, node: WatchedNode) -> None:
+    async def _measure_records_on_disk(self, node: WatchedNode) -> None:
         """Fill a topic to each volume, measuring the same amount of writes just below each, and then delete it."""
         volumes = self.sizes.volumes
         topic = "records"
         held = 0
-        self._settings.append(f"{_megabytes(volumes[-1])} in records of {RECORD_BYTES:,} B")
+        self._settings.append(f"{_format_megabytes(volumes[-1])} in records of {RECORD_BYTES:,} B")
         await node.client.admin.create_topic(topic, partitions=PARTITIONS)
         steps = (later - earlier for earlier, later in pairwise(volumes))
         window = min([volumes[0] // 2, *steps])
@@ -183,24 +183,24 @@ class ScaleRun:
             await append(node.client, topic, large_batches(window), PARTITIONS)
             written = (await node.settle()).written_bytes - before.written_bytes
             held = volume
-            self._report(f"bytes written per payload byte at {_megabytes(volume)}", written / window, "")
+            self._report(f"bytes written per payload byte at {_format_megabytes(volume)}", written / window, "")
         await append(node.client, topic, large_batches(volumes[-1] - held), PARTITIONS)
         self._expect("records", await _count(node, topic), volumes[-1] // RECORD_BYTES)
         if Part.DELETION in self.parts:
             self._report("disk use before the topic is deleted", node.disk_bytes() / MEGABYTE, "MB")
-            async with node.watching() as freezes:
+            async with node.watch_for_freezes() as freezes:
                 await node.client.admin.delete_topic(topic)
                 used = await self._disk_use(node, retained=0)
             self._report("disk use after the topic is deleted", used / MEGABYTE, "MB")
             self._report("disk reserve, in addition to the disk use", node.disk_bytes(reserve=True) / MEGABYTE, "MB")
             self._report("longest freeze while the topic is deleted", freezes.longest_seconds * 1000, "ms")
 
-    async def _retention(self, node: WatchedNode) -> None:
+    async def _measure_retention(self, node: WatchedNode) -> None:
         """Pass records through a topic with a retention limit, while a quiet topic keeps a record now and then."""
         churn = self.sizes.churn
         client = node.client
         retained = churn // RETAINED_SHARE
-        self._settings.append(f"{_megabytes(churn)} through a topic that retains {_megabytes(retained)}")
+        self._settings.append(f"{_format_megabytes(churn)} through a topic that retains {_format_megabytes(retained)}")
         await client.admin.create_topic("busy", partitions=1, retention_bytes=retained)
         await client.admin.create_topic("quiet", partitions=1)
         rounds = range(0, churn, QUIET_RECORD_EVERY_BYTES)
@@ -223,7 +223,7 @@ class ScaleRun:
 
     # -- starts, memory and freezes ----------------------------------------------------------------------------------
 
-    async def _state(self, node: WatchedNode) -> None:
+    async def _measure_state(self, node: WatchedNode) -> None:
         """Add each kind of state in turn, and then restart the node, back it up and delete the state."""
         await self._restart(node)  # this fills the page cache, as it is filled for the later starts
         empty = latest = await self._restart(node)
@@ -236,7 +236,7 @@ class ScaleRun:
         ):
             if part in self.parts:
                 self._settings.append(name)
-                latest = await self._memory_of(node, name, add)
+                latest = await self._measure_memory_of(node, name, add)
         for name, value, baseline in (
             ("CPU time of a start", latest.cpu_seconds, empty.cpu_seconds),
             ("time until a started node serves all its data", latest.seconds, empty.seconds),
@@ -247,7 +247,7 @@ class ScaleRun:
         self._report("longest freeze during a start", latest.freeze_seconds * 1000, "ms", floor)
         await self._verify_state(node)
         if Part.BACKUP in self.parts:
-            async with node.watching() as freezes:
+            async with node.watch_for_freezes() as freezes:
                 error = await node.back_up()
             self._checks.append(Check("backup", not error, error or "the command succeeded"))
             self._report("longest freeze during a backup", freezes.longest_seconds * 1000, "ms")
@@ -257,21 +257,23 @@ class ScaleRun:
     async def _restart(self, node: WatchedNode) -> Start:
         await node.settle()
         await node.stop(kill=True)
-        return await node.start(lambda: self._serves(node))
+        return await node.start(lambda: self._is_serving(node))
 
-    async def _serves(self, node: WatchedNode) -> bool:
+    async def _is_serving(self, node: WatchedNode) -> bool:
         if Part.DEAD_LETTERS in self._records:
-            await _dead_letters(node)
+            await _count_dead_letters(node)
         counts = {topic: await _count(node, topic) for topic in self._records}
         return counts == self._records and (await node.client.cluster.describe()).controller is not None
 
-    async def _memory_of(self, node: WatchedNode, name: str, add: Callable[[WatchedNode], Awaitable[None]]) -> Start:
+    async def _measure_memory_of(
+        self, node: WatchedNode, name: str, add: Callable[[WatchedNode], Awaitable[None]]
+    ) -> Start:
         """Report how much `add` raises the node's memory, before and after a restart, and return that restart."""
         before = (await node.settle()).memory_bytes
         await add(node)
         self._report(f"memory for {name}", ((await node.settle()).memory_bytes - before) / MEGABYTE, "MB")
         await node.stop(kill=True)
-        start = await node.start(lambda: self._serves(node))
+        start = await node.start(lambda: self._is_serving(node))
         self._report(
             f"memory for {name} after a restart", ((await node.settle()).memory_bytes - before) / MEGABYTE, "MB"
         )
@@ -288,7 +290,7 @@ class ScaleRun:
         await node.stop(kill=False)
         await asyncio.to_thread(bulk_data.repeat_entries, node.directory, NODE, groups, total - PARTITIONS)
         self._records[topic] = total
-        await node.start(lambda: self._serves(node))
+        await node.start(lambda: self._is_serving(node))
 
     async def _add_dead_letters(self, node: WatchedNode) -> None:
         topic = Part.DEAD_LETTERS.value
@@ -310,7 +312,7 @@ class ScaleRun:
         if Part.ENTRIES in self.parts:
             self._expect("log entries", await _count(node, Part.ENTRIES.value), self.sizes.entries)
         if Part.DEAD_LETTERS in self.parts:
-            self._expect("dead letters", await _dead_letters(node), self.sizes.dead_letters)
+            self._expect("dead letters", await _count_dead_letters(node), self.sizes.dead_letters)
         if Part.IDS in self.parts:
             oldest = min(self.sizes.ids, 1000)
             await bulk_data.add_ids(node.address, Part.IDS.value, oldest)
@@ -318,7 +320,7 @@ class ScaleRun:
             self._expect("the oldest ids, sent again", oldest - appended, oldest)
 
     async def _delete_state(self, node: WatchedNode) -> None:
-        async with node.watching() as freezes:
+        async with node.watch_for_freezes() as freezes:
             if Part.DEAD_LETTERS in self.parts:
                 await node.client.queues.delete_group(Part.DEAD_LETTERS.value, GROUP)
                 await node.settle()
@@ -333,10 +335,10 @@ async def _count(node: WatchedNode, topic: str) -> int:
     return sum(bounds.high_watermark for bounds in await node.client.list_offsets(topic))
 
 
-async def _dead_letters(node: WatchedNode) -> int:
+async def _count_dead_letters(node: WatchedNode) -> int:
     _, partitions = await node.client.queues.describe_group(Part.DEAD_LETTERS.value, GROUP)
     return sum(counts.parked for counts in partitions)
 
 
-def _megabytes(size: int) -> str:
+def _format_megabytes(size: int) -> str:
     return f"{size / MEGABYTE:,g} MB"

@@ -18,9 +18,9 @@ import typer
 
 import raftmq
 from raftmq.cli.commands.bench import produce
-from raftmq.cli.commands.bench.connection import connect, dialled
+from raftmq.cli.commands.bench.connection import connect, open_channels
 from raftmq.cli.commands.bench.harness import AcksOption, PartitionsOption, SecondsOption, SizeOption
-from raftmq.cli.commands.bench.load_generators import ProduceResults, together
+from raftmq.cli.commands.bench.load_generators import ProduceResults, merge_results
 from raftmq.cli.commands.bench.load_processes import Signals
 from raftmq.cli.commands.bench.machine_baseline import MANY, Floors
 from raftmq.cli.commands.bench.result import Figure, Latency, Result
@@ -60,7 +60,8 @@ class CallsBenchmark:
     def __str__(self) -> str:
         return (
             f"{self.seconds:g} s, {self.size:,} B, acks={self.acks.value}, {plural(self.partitions, 'partition')}, "
-            f"{plural(self.producers, 'producer')}, {self.concurrency} in flight {self._way}, to the leader"
+            f"{plural(self.producers, 'producer')}, {self.concurrency} in flight {self._call_style_label}, to the "
+            f"leader"
         )
 
     @property
@@ -70,7 +71,7 @@ class CallsBenchmark:
         return "calls on a stream" if self.stream else "calls"
 
     @property
-    def _way(self) -> str:
+    def _call_style_label(self) -> str:
         if self.packed:
             return "from concurrent callers, batched by the client"
         return "on ProduceStream, one record per message" if self.stream else "in unary calls"
@@ -85,12 +86,12 @@ class CallsBenchmark:
         if not self.packed:
             load = StubLoad(topic.name, await cluster.leaders(topic), self)
         outcomes, usage = await cluster.run({f"caller {position}": load for position in range(1, self.producers + 1)})
-        produced = together(outcomes)
+        produced = merge_results(outcomes)
         if not produced.samples:
             raise CommandError(
                 f"the benchmark failed because no record was acknowledged; errors: {dict(produced.failures)}"
             )
-        checks = await produce.checked(cluster, topic.name, produced)
+        checks = await produce.check_produced_records(cluster, topic.name, produced)
         await cluster.drop_topic(topic.name)
         floor = floors.stream if self.stream or self.packed else floors.calls
         figures = [Figure("acknowledged", statistics.rate(produced.samples, produced.began), "records/s", floor)]
@@ -121,12 +122,12 @@ class StubLoad:
 
     async def run(self, signals: Signals) -> ProduceResults:
         produced = ProduceResults()
-        async with dialled(set(self.leaders.values())) as channels:
+        async with open_channels(set(self.leaders.values())) as channels:
             targets = [
                 (partition, broker_pb2_grpc.BrokerStub(channels[address]))
                 for partition, address in sorted(self.leaders.items())
             ]
-            await signals.started()
+            await signals.wait_for_start()
             produced.began = time.monotonic()
             if self.setting.stream:
                 window = max(self.setting.concurrency // len(targets), 1)
@@ -197,7 +198,7 @@ class ClientLoad:
             connect(self.addresses) as client,
             client.producer(self.topic, acks=self.setting.client_acks, stream=True) as producer,
         ):
-            await signals.started()
+            await signals.wait_for_start()
             produced.began = time.monotonic()
             partitions = (place % self.setting.partitions for place in range(self.setting.concurrency))
             await asyncio.gather(*(self._call(producer, partition, produced) for partition in partitions))

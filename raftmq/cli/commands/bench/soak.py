@@ -17,7 +17,7 @@ from raftmq.cli.commands.bench.harness import (
     ProducersOption,
     SizeOption,
 )
-from raftmq.cli.commands.bench.load_generators import Setting
+from raftmq.cli.commands.bench.load_generators import LoadSettings
 from raftmq.cli.commands.bench.machine_baseline import Floors
 from raftmq.cli.commands.bench.resource_usage import Usage
 from raftmq.cli.commands.bench.result import MEGABYTE, Check, Figure, Latency, Result
@@ -56,17 +56,17 @@ def soak(
 
     Exits with code 1 if a check fails or any election took place.
     """
-    setting = Setting(partitions, producers, size, batch, in_flight, Acks[acks.name], minutes * 60, None)
+    setting = LoadSettings(partitions, producers, size, batch, in_flight, Acks[acks.name], minutes * 60, None)
     return lambda cluster, floors: measure(cluster, floors, setting, keep * MEGABYTE)
 
 
-async def measure(cluster: BenchCluster, floors: Floors, setting: Setting, keep: int = 0) -> Result:
+async def measure(cluster: BenchCluster, floors: Floors, setting: LoadSettings, keep: int = 0) -> Result:
     """Run the soak benchmark. Each partition retains `keep` bytes, or everything if it is 0."""
     topic = await cluster.create_topic("soak", setting.partitions, keep)
     before = await cluster.terms()
     produced, usage = await produce.load(cluster, setting, topic.name)
-    elections = statistics.risen(before, await cluster.terms())
-    checks = await produce.checked(cluster, topic.name, produced)
+    elections = statistics.total_increase(before, await cluster.terms())
+    checks = await produce.check_produced_records(cluster, topic.name, produced)
     await cluster.drop_topic(topic.name)
     nodes = [process for process in usage if process.name in cluster.processes]
     kept = f"retention of {keep / MEGABYTE:,g} MB per partition" if keep else "unlimited retention"
@@ -76,18 +76,20 @@ async def measure(cluster: BenchCluster, floors: Floors, setting: Setting, keep:
         figures=(
             *produce.rates(produced, setting.size, floors),
             Figure("elections in all groups", elections, ""),
-            *_memory(nodes),
+            *_memory_figures(nodes),
         ),
         latencies=(Latency("acknowledgement", statistics.latencies(produced.samples)),),
         usage=usage,
         checks=(*checks, Check("no elections", elections == 0, f"{elections:,} terms passed")),
         panels=produce.panels(produced),
         payload_bytes=produced.acknowledged * setting.size,
-        notes=(f"growth in MB per minute: least-squares fit, excluding the first {produce.warm_up(setting):g} s",),
+        notes=(
+            f"growth in MB per minute: least-squares fit, excluding the first {produce.warm_up_seconds(setting):g} s",
+        ),
     )
 
 
-def _memory(nodes: Sequence[Usage]) -> tuple[Figure, ...]:
+def _memory_figures(nodes: Sequence[Usage]) -> tuple[Figure, ...]:
     """Return the memory figures of the nodes that run on this machine."""
     if not nodes:
         return ()

@@ -23,7 +23,7 @@ from raftmq.cli.commands.bench.harness import (
     Setup,
     TlsOption,
     measure_floor,
-    perform,
+    run_on_cluster,
     where_the_load_is,
 )
 from raftmq.cli.commands.bench.idle_partitions import idle
@@ -101,7 +101,7 @@ def everything(
         for document in filter(None, (summary, details)):
             markdown.insert(await asyncio.to_thread(document.read_text), "")  # fail now instead of after the run
         results, failed = await _run_all(
-            selection(seconds, kills, partitions, volume),
+            suite_benchmarks(seconds, kills, partitions, volume),
             Setup(cluster=True, tls=tls, directory=directory, config=config, as_json=as_json),
         )
         if as_json:
@@ -111,15 +111,15 @@ def everything(
             raise CommandError(f"these benchmarks failed: {', '.join(failed)}", code=ExitCode.FAILED)
         measured = (markdown.describe_machine(), where_the_load_is(own=True), date.today().isoformat())
         if summary is not None:
-            await asyncio.to_thread(_write, summary, markdown.summary(results, *measured))
+            await asyncio.to_thread(_write, summary, markdown.format_summary_table(results, *measured))
         if details is not None:
-            table = markdown.document([result for _, result in results], *measured, __version__)
+            table = markdown.format_report([result for _, result in results], *measured, __version__)
             await asyncio.to_thread(_write, details, table)
 
     run(command)
 
 
-def selection(seconds: float, kills: int, partitions: int, volume: int) -> Sequence[tuple[str, Benchmark]]:
+def suite_benchmarks(seconds: float, kills: int, partitions: int, volume: int) -> Sequence[tuple[str, Benchmark]]:
     """Return the benchmarks of the full suite with their names, in the order in which they run."""
     sustained = SUSTAINED * seconds
     return (
@@ -145,18 +145,18 @@ async def _run_all(
     benchmarks: Sequence[tuple[str, Benchmark]], setup: Setup
 ) -> tuple[list[tuple[str, Result]], list[str]]:
     """Run the benchmarks. Return the named results, baseline first, and the names of those that failed."""
-    output.notice(f"{markdown.describe_machine()}; {where_the_load_is(own=True)}")
+    output.print_notice(f"{markdown.describe_machine()}; {where_the_load_is(own=True)}")
     floors = await measure_floor(setup.directory, FLOOR_SECONDS)
     floor = floors.result(setup.directory)
     results = [("bare gRPC for Python, without raftmq", floor)]
     _show(floor, setup)
     failed = []
     for name, benchmark in benchmarks:
-        output.notice(f"running: {name}")
+        output.print_notice(f"running: {name}")
         try:
-            result = await perform(setup, benchmark, floors)
+            result = await run_on_cluster(setup, benchmark, floors)
         except (RaftmqError, CommandError) as error:
-            output.complain(f"{name}: {explain(error).message}", explain(error).hint)
+            output.print_error(f"{name}: {explain(error).message}", explain(error).hint)
             failed.append(name)
             continue
         results.append((name, result))
@@ -173,4 +173,4 @@ def _show(result: Result, setup: Setup) -> None:
 
 def _write(document: Path, between: str) -> None:
     document.write_text(markdown.insert(document.read_text(), between))
-    output.notice(f"the figures are in {document}")
+    output.print_notice(f"the figures are in {document}")

@@ -12,19 +12,19 @@ from pathlib import Path
 
 from raftmq.cli import output
 from raftmq.cli.command_runner import DEFAULT_CONFIG, Target
-from raftmq.cli.commands.bench.connection import using
-from raftmq.cli.commands.bench.load_processes import Load, OutcomeT, run_all, working
-from raftmq.cli.commands.bench.resource_usage import Usage, watching
+from raftmq.cli.commands.bench.connection import use_tls
+from raftmq.cli.commands.bench.load_processes import Load, OutcomeT, run_all, run_workers
+from raftmq.cli.commands.bench.resource_usage import Usage, watch_processes
 from raftmq.cli.commands.bench.result import Check
 from raftmq.cli.exit_codes import CommandError, ExitCode
 from raftmq.cli.local_cluster import LocalCluster
 from raftmq.client import Client, TopicDescription
 from raftmq.common.ids import NodeId
 from raftmq.config import ClusterConfig, load
-from raftmq.config.certificates import closed
+from raftmq.config.certificates import secured_config
 from raftmq.errors import RaftmqError
 from raftmq.testing import cluster_launcher
-from raftmq.testing.cluster_launcher import started
+from raftmq.testing.cluster_launcher import running_cluster
 
 SETTLE_SECONDS = 180.0
 
@@ -42,10 +42,10 @@ class BenchCluster:
 
     def require_own(self) -> None:
         """Raise CommandError unless the benchmark started the nodes itself."""
-        assert self.own is not None
+        assert self.own_cluster is not None
 
     @property
-    def own(self) -> LocalCluster:
+    def own_cluster(self) -> LocalCluster:
         """The nodes that the benchmark started and may kill. Raises CommandError if it uses an existing cluster."""
         if self._nodes is None or not self.is_own:
             raise CommandError(
@@ -71,9 +71,9 @@ class BenchCluster:
         Returns their results, and the resource usage of these processes, the nodes and `others` (name and pid). Memory
         growth excludes the first `warm_up` seconds.
         """
-        async with working([*loads.values()]) as workers:
+        async with run_workers([*loads.values()]) as workers:
             pids = {name: worker.pid for name, worker in zip(loads, workers, strict=True)}
-            async with watching({**self.processes, **pids, **(others or {})}, warm_up) as watch:
+            async with watch_processes({**self.processes, **pids, **(others or {})}, warm_up) as watch:
                 outcomes = await run_all(workers)
         return outcomes, watch.usage()
 
@@ -94,15 +94,17 @@ class BenchCluster:
     async def wait_leaders(self, topic: str, without: NodeId | None = None) -> TopicDescription:
         """Wait until every partition has a leader other than `without`. Raises CommandError."""
 
-        def led(description: TopicDescription) -> bool:
+        def all_have_leaders(description: TopicDescription) -> bool:
             return all(p.leader is not None and p.leader != without for p in description.partitions)
 
         complaint = "has partitions without a leader"
-        return await _in_time(cluster_launcher.wait_topic(self.client, topic, led, complaint, SETTLE_SECONDS))
+        return await _await_or_fail(
+            cluster_launcher.wait_topic(self.client, topic, all_have_leaders, complaint, SETTLE_SECONDS)
+        )
 
     async def wait_in_sync(self, topic: str) -> TopicDescription:
         """Wait until every replica of every partition is in sync. Raises CommandError."""
-        return await _in_time(cluster_launcher.wait_in_sync(self.client, topic, SETTLE_SECONDS))
+        return await _await_or_fail(cluster_launcher.wait_in_sync(self.client, topic, SETTLE_SECONDS))
 
     async def leaders(self, topic: TopicDescription) -> Mapping[int, str]:
         """Return the address of each partition's leader."""
@@ -120,7 +122,7 @@ class BenchCluster:
     async def high_watermarks(self, topic: str) -> dict[int, int]:
         return {bounds.partition: bounds.high_watermark for bounds in await self.client.list_offsets(topic)}
 
-    async def epochs(self, topic: str) -> int:
+    async def leader_epoch_sum(self, topic: str) -> int:
         """Return the sum of the partitions' leader epochs, which grows with every successful election."""
         return sum(bounds.leader_epoch for bounds in await self.client.list_offsets(topic))
 
@@ -133,14 +135,14 @@ class BenchCluster:
         return terms
 
 
-async def _in_time(waiting: Awaitable[TopicDescription]) -> TopicDescription:
+async def _await_or_fail(waiting: Awaitable[TopicDescription]) -> TopicDescription:
     try:
         return await waiting
     except TimeoutError as error:
         raise CommandError(str(error)) from error
 
 
-async def counted(bench: BenchCluster, topic: str, acknowledged: int, unknown: int) -> Check:
+async def check_record_count(bench: BenchCluster, topic: str, acknowledged: int, unknown: int) -> Check:
     """Check that a new topic holds at least as many records as were acknowledged, and that any extra ones can be
     explained by sends with an unknown outcome.
     """
@@ -158,7 +160,7 @@ async def bench_cluster(target: Target, directory: Path | None, *, tls: bool = F
     or RaftmqError.
     """
     if directory is None:
-        with using(target.tls):
+        with use_tls(target.tls):
             async with target.client() as client:
                 # If the configured nodes run on this machine, their resource usage can be measured.
                 nodes = None if target.bootstrap else LocalCluster(load(target.config), config_file=target.config)
@@ -167,20 +169,20 @@ async def bench_cluster(target: Target, directory: Path | None, *, tls: bool = F
     folder = await asyncio.to_thread(new_folder, directory)
     config = configuration(target.config, folder)
     if tls:
-        config = closed(config, folder)
+        config = secured_config(config, folder)
     try:
-        with using(config.client_tls):
+        with use_tls(config.client_tls):
             async with (
-                started(LocalCluster(config)) as cluster,
+                running_cluster(LocalCluster(config)) as cluster,
                 Target(cluster.bootstrap, target.config).client() as client,
             ):
                 bench = BenchCluster(client, cluster.bootstrap, cluster, own=True)
                 yield bench
     except BaseException:
-        output.notice(f"logs and data were kept in {folder}")
+        output.print_notice(f"logs and data were kept in {folder}")
         raise
     if bench.keep:
-        output.notice(f"logs and data were kept in {folder}")
+        output.print_notice(f"logs and data were kept in {folder}")
     else:
         await asyncio.to_thread(shutil.rmtree, folder)
 

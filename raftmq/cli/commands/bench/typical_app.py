@@ -53,11 +53,11 @@ class PlainProgram:
             async with client.producer(self.topic) as producer:
                 await producer.send(self._value())
                 measured.acknowledged = 1
-                await signals.started()
+                await signals.wait_for_start()
                 for name, send in (
-                    ("produce in a loop", self._one_by_one),
-                    ("ready-made batches", self._batches),
-                    (f"{CALLERS} concurrent callers, one record per call", self._callers),
+                    ("produce in a loop", self._send_one_by_one),
+                    ("ready-made batches", self._send_batches),
+                    (f"{CALLERS} concurrent callers, one record per call", self._send_concurrently),
                 ):
                     began = time.monotonic()
                     sent = await send(producer)
@@ -65,14 +65,14 @@ class PlainProgram:
                     measured.acknowledged += sent
                 await self._call(producer, measured.alone, time.monotonic() + self.seconds)
                 measured.acknowledged += len(measured.alone)
-            await self._timed(measured, "read a backlog", lambda: self._read(client, measured))
-            await self._timed(measured, "queue, receive and acknowledge", lambda: self._work(client, measured))
+            await self._measure_rate(measured, "read a backlog", lambda: self._read(client, measured))
+            await self._measure_rate(measured, "queue, receive and acknowledge", lambda: self._work(client, measured))
         return measured
 
     def _value(self) -> bytes:
         return os.urandom(self.size)
 
-    async def _one_by_one(self, producer: raftmq.Producer) -> int:
+    async def _send_one_by_one(self, producer: raftmq.Producer) -> int:
         receipts: list[asyncio.Future[raftmq.RecordReceipt]] = []
         end = time.monotonic() + self.seconds
         value = self._value()
@@ -81,7 +81,7 @@ class PlainProgram:
         await producer.flush()
         return len([receipt.result() for receipt in receipts])
 
-    async def _batches(self, producer: raftmq.Producer) -> int:
+    async def _send_batches(self, producer: raftmq.Producer) -> int:
         records = [raftmq.NewRecord(self._value()) for _ in range(BATCH_RECORDS)]
         receipts = []
         end = time.monotonic() + self.seconds
@@ -90,7 +90,7 @@ class PlainProgram:
         await producer.flush()
         return sum(receipt.result().count for receipt in receipts)
 
-    async def _callers(self, producer: raftmq.Producer) -> int:
+    async def _send_concurrently(self, producer: raftmq.Producer) -> int:
         end = time.monotonic() + self.seconds
         latencies = list[float]()
         await asyncio.gather(*(self._call(producer, latencies, end) for _ in range(CALLERS)))
@@ -106,7 +106,7 @@ class PlainProgram:
             latencies.append(now - before)
 
     @staticmethod
-    async def _timed(measured: PlainResults, name: str, work: Callable[[], Awaitable[int]]) -> None:
+    async def _measure_rate(measured: PlainResults, name: str, work: Callable[[], Awaitable[int]]) -> None:
         began = time.monotonic()
         measured.rates[name] = await work() / (time.monotonic() - began)
 

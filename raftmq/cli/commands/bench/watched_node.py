@@ -13,8 +13,8 @@ from pathlib import Path
 
 from raftmq.cli import output
 from raftmq.cli.commands.bench import resource_usage
-from raftmq.cli.commands.bench.connection import connect, using
-from raftmq.cli.commands.bench.resource_usage import Reading
+from raftmq.cli.commands.bench.connection import connect, use_tls
+from raftmq.cli.commands.bench.resource_usage import ResourceReading
 from raftmq.cli.commands.bench.target_cluster import new_folder
 from raftmq.cli.exit_codes import CommandError
 from raftmq.cli.local_cluster import LocalCluster
@@ -67,7 +67,7 @@ class WatchedNode:
         self.address = cluster.bootstrap
         self.directory = self._config.data_directory
 
-    def reading(self) -> Reading:
+    def read_counters(self) -> ResourceReading:
         """Read the counters of the node's process. Raises CommandError if it has ended."""
         if (pid := self._cluster.pid(NODE)) is not None:
             with suppress(OSError):
@@ -83,10 +83,10 @@ class WatchedNode:
                     total += path.stat().st_blocks * 512
         return total
 
-    async def settle(self) -> Reading:
+    async def settle(self) -> ResourceReading:
         """Wait until the node has finished its deferred writes, and return its counters. Raises CommandError."""
-        began = since = self.reading()
-        while (now := self.reading()).at < since.at + self._quiet_seconds:
+        began = since = self.read_counters()
+        while (now := self.read_counters()).at < since.at + self._quiet_seconds:
             if now.at > began.at + TIMEOUT_SECONDS:
                 raise CommandError("the node keeps writing to its disk although no client uses it")
             if now.written_bytes >= since.written_bytes + QUIET_BYTES:
@@ -98,16 +98,16 @@ class WatchedNode:
         """Start the node, and wait until `serves` returns true. Raises CommandError."""
         began = time.monotonic()
         await self._cluster.start(NODE)
-        async with self.watching() as freezes:
+        async with self.watch_for_freezes() as freezes:
             while not await self._is_listening():
                 self._check_start(began)
                 await asyncio.sleep(POLL_SECONDS)
             self.client = await connect(self.address).__aenter__()
             self._is_connected = True
-            while not await _holds(serves) or freezes.first_answer_at is None:
+            while not await _condition_holds(serves) or freezes.first_answer_at is None:
                 self._check_start(began)
                 await asyncio.sleep(5 * POLL_SECONDS)
-            ended = self.reading()
+            ended = self.read_counters()
         return Start(ended.cpu_seconds, ended.at - began, freezes.first_answer_at - began, freezes.longest_seconds)
 
     async def stop(self, *, kill: bool) -> None:
@@ -129,16 +129,16 @@ class WatchedNode:
         return f"exit code {process.returncode}: {error.decode(errors='replace')}" if process.returncode else ""
 
     @asynccontextmanager
-    async def watching(self) -> AsyncIterator[Freezes]:
+    async def watch_for_freezes(self) -> AsyncIterator[Freezes]:
         """Check the node's health continuously during the block, which must leave this event loop mostly idle."""
         freezes = Freezes()
         is_over = False
 
         async def check_again_and_again() -> None:
             while not is_over:
-                before = self.reading()
+                before = self.read_counters()
                 if await self._is_healthy():
-                    after = self.reading()
+                    after = self.read_counters()
                     if freezes.first_answer_at is None:
                         freezes.first_answer_at = after.at
                     else:
@@ -158,17 +158,17 @@ class WatchedNode:
         await checking  # a freeze that is in progress counts in full
 
     def _check_start(self, began: float) -> None:
-        if self.reading().at > began + TIMEOUT_SECONDS:
+        if self.read_counters().at > began + TIMEOUT_SECONDS:
             raise CommandError(f"the node does not serve its data: {self._cluster.log_tail(NODE)}")
 
     async def _is_listening(self) -> bool:
-        return await _exchange(self._config.entry.client_port, b"") is not None
+        return await _send_and_receive(self._config.entry.client_port, b"") is not None
 
     async def _is_healthy(self) -> bool:
-        return (await _exchange(self._config.entry.http_port, _HEALTH_CHECK) or b"").startswith(b"HTTP/1.1 200")
+        return (await _send_and_receive(self._config.entry.http_port, _HEALTH_CHECK) or b"").startswith(b"HTTP/1.1 200")
 
 
-async def _exchange(port: int, request: bytes) -> bytes | None:
+async def _send_and_receive(port: int, request: bytes) -> bytes | None:
     """Send `request`, unless it is empty, to a local port and return the response. Return None if that fails."""
     with suppress(OSError):
         reader, writer = await asyncio.open_connection(cluster_launcher.HOST, port)
@@ -180,7 +180,7 @@ async def _exchange(port: int, request: bytes) -> bytes | None:
     return None
 
 
-async def _holds(condition: Callable[[], Awaitable[bool]]) -> bool:
+async def _condition_holds(condition: Callable[[], Awaitable[bool]]) -> bool:
     try:
         return await condition()
     except RaftmqError as error:
@@ -202,11 +202,11 @@ async def watched_node(directory: Path, quiet_seconds: float) -> AsyncIterator[W
         return True
 
     try:
-        with using(None):
+        with use_tls(None):
             await node.start(is_ready)
             yield node
     except BaseException:
-        output.notice(f"logs and data were kept in {folder}")
+        output.print_notice(f"logs and data were kept in {folder}")
         raise
     finally:
         await node.stop(kill=True)

@@ -22,10 +22,10 @@ from raftmq.cli.commands.demo.flash_sale import FlashSale, Sale
 from raftmq.cli.commands.demo.progress import View
 from raftmq.cli.duration_options import duration_option
 from raftmq.cli.exit_codes import CommandError, ExitCode
-from raftmq.cli.input.options import DelimiterOption, EncodingOption, delimiter_of, reading_of
+from raftmq.cli.input.options import DelimiterOption, EncodingOption, build_read_options, parse_delimiter
 from raftmq.cli.local_cluster import LocalCluster
 from raftmq.config import Address, ClusterConfig, load
-from raftmq.config.certificates import closed
+from raftmq.config.certificates import secured_config
 from raftmq.testing.cluster_launcher import HOST, entry, free_ports, with_nodes
 
 ROWS_MIN = 4
@@ -86,16 +86,18 @@ def demo(
         raise typer.BadParameter("requires --input FILE", param_hint="--key")
     given = None
     if source is not None:
-        given = partial(dataset.from_file, source, key, reading_of(encoding).encoding, delimiter_of(delimiter))
+        given = partial(
+            dataset.from_file, source, key, build_read_options(encoding).encoding, parse_delimiter(delimiter)
+        )
 
     async def command() -> None:
         view = View(output.notices)
         needs_data = scenario is Scenario.FLIGHTS
         # The user's file is checked before anything is changed. The flights are downloaded while the nodes start.
-        loaded_data = await _data(given, records, directory, view) if needs_data and given else None
-        async with _starting(config, directory, view, tls=tls) as cluster:
+        loaded_data = await _load_dataset(given, records, directory, view) if needs_data and given else None
+        async with _start_nodes(config, directory, view, tls=tls) as cluster:
             if needs_data and loaded_data is None:
-                loaded_data = await _data(None, records, directory, view)
+                loaded_data = await _load_dataset(None, records, directory, view)
         passed = False
         try:
             report: Sale | Report
@@ -116,7 +118,7 @@ def demo(
     run(command)
 
 
-async def _data(
+async def _load_dataset(
     given: Callable[[], Dataset] | None, records: int | None, directory: Path, view: View
 ) -> tuple[Dataset, int]:
     """Load the dataset, and return it with its row count.
@@ -127,48 +129,48 @@ async def _data(
         if given is not None:
             data = given()
         else:
-            with view.phase("download the 2013 New York flights dataset"):
-                data = await dataset.flights(directory.parent / "cache" / "nycflights13")
-        with view.phase("check the input data"):
+            with view.show_phase("download the 2013 New York flights dataset"):
+                data = await dataset.flights_dataset(directory.parent / "cache" / "nycflights13")
+        with view.show_phase("check the input data"):
             rows = await asyncio.to_thread(data.count, records)
     except DatasetError as error:
         raise CommandError(str(error), code=ExitCode.USAGE) from error
     if rows < ROWS_MIN:
         raise CommandError(f"{data.path} has {rows} rows; at least {ROWS_MIN} are needed", code=ExitCode.USAGE)
     for note in data.notes:
-        view.event(f"{data.name}: {note}")
-    view.event(f"{data.name}: {rows:,} rows")
+        view.print_event(f"{data.name}: {note}")
+    view.print_event(f"{data.name}: {rows:,} rows")
     return data, rows
 
 
 @asynccontextmanager
-async def _starting(config: Path, directory: Path, view: View, *, tls: bool) -> AsyncIterator[LocalCluster]:
+async def _start_nodes(config: Path, directory: Path, view: View, *, tls: bool) -> AsyncIterator[LocalCluster]:
     """Launch the nodes before the block, and wait until they are ready after it. An error stops them again."""
     prepared = prepare(config, directory)
-    cluster = LocalCluster(closed(prepared, directory) if tls else prepared)
+    cluster = LocalCluster(secured_config(prepared, directory) if tls else prepared)
     await cluster.start_all()
     try:
         yield cluster
-        with view.phase("start the nodes"):
+        with view.show_phase("start the nodes"):
             await cluster.wait_ready()
     except BaseException:
         await cluster.stop_all()
         raise
     pids = ", ".join(f"node {node} (pid {cluster.pid(node)})" for node in cluster.nodes)
-    view.event(f"up: {pids}")
+    view.print_event(f"up: {pids}")
 
 
 async def _end(cluster: LocalCluster, directory: Path, view: View, *, keep: bool, passed: bool) -> None:
     if keep:
-        view.event(f"the cluster is still running: raftmq cluster status --config {cluster.config_file}")
-        view.event(f"stop it with: raftmq down --config {cluster.config_file}")
+        view.print_event(f"the cluster is still running: raftmq cluster status --config {cluster.config_file}")
+        view.print_event(f"stop it with: raftmq down --config {cluster.config_file}")
         return
-    with view.phase("stop the nodes"):
+    with view.show_phase("stop the nodes"):
         await cluster.stop_all()
     if passed:
         await asyncio.to_thread(shutil.rmtree, directory)
     else:
-        view.event(f"data and logs are left for inspection: {directory}")
+        view.print_event(f"data and logs are left for inspection: {directory}")
 
 
 # -- directory and ports -----------------------------------------------------------------------------------------------
@@ -185,7 +187,7 @@ def prepare(config: Path, directory: Path) -> ClusterConfig:
     """
     pattern = load(config) if config != DEFAULT_CONFIG or config.exists() else None
     clear(directory)
-    return topology(pattern, directory)
+    return demo_config(pattern, directory)
 
 
 def clear(directory: Path) -> None:
@@ -209,7 +211,7 @@ def clear(directory: Path) -> None:
     directory.mkdir(parents=True, exist_ok=True)
 
 
-def topology(pattern: ClusterConfig | None, directory: Path) -> ClusterConfig:
+def demo_config(pattern: ClusterConfig | None, directory: Path) -> ClusterConfig:
     """Build the demo cluster's configuration, with nodes on loopback and data in `directory`.
 
     The user's configuration, `pattern`, serves as the template if it has enough nodes.
@@ -221,7 +223,7 @@ def topology(pattern: ClusterConfig | None, directory: Path) -> ClusterConfig:
     else:
         pattern = None
         wanted = [(i, f"rack-{i}", (9400 + i, 9500 + i, 9600 + i)) for i in range(1, NODES_MIN + 1)]
-    if any(process_lookup.obstacle(Address(HOST, port)) for _, _, ports in wanted for port in ports):
+    if any(process_lookup.bind_problem(Address(HOST, port)) for _, _, ports in wanted for port in ports):
         free = free_ports(3 * len(wanted))
         wanted = [(i, rack, (free.pop(), free.pop(), free.pop())) for i, rack, _ in wanted]
     nodes = tuple(entry(i, directory, ports, rack=rack) for i, rack, ports in wanted)

@@ -84,12 +84,12 @@ def digest(value: bytes | None) -> bytes:
     return hashlib.blake2b(value or b"", digest_size=8).digest()
 
 
-def judge(
+def verify_delivery(
     rows: int, sent: Sequence[SentRecord], read: Sequence[ReadRecord], replicas: Sequence[Replica], nodes: Iterable[int]
 ) -> tuple[Check, ...]:
     """Check that all `rows` were acknowledged and read back once, unchanged and in order, and that replicas match."""
     acknowledged = [record for record in sent if record.offset >= 0]
-    history = _history(acknowledged, read, replicas)
+    history = _build_history(acknowledged, read, replicas)
     missing = sorted(set(range(rows)) - {record.row for record in acknowledged})
     keys: dict[bytes, set[int]] = {}
     for record in acknowledged:
@@ -100,15 +100,23 @@ def judge(
     lost = partial(no_lost_write, bounds=Bounds())
     return (
         _check("all acknowledged", [f"row {row}" for row in missing], f"{rows:,} rows"),
-        _hold("nothing lost", history, (lost,), f"{len(acknowledged):,} acknowledged, all read back unchanged"),
-        _hold("nothing twice", history, (no_duplicate, offset_agreement), f"{count}, no row twice"),
-        _hold("nothing foreign", history, (no_phantom,), f"{count}, each of which was sent"),
-        _hold("each key in row order", history, (producer_order,), f"{len(keys):,} keys in order", apart),
-        _hold("replicas equal", history, (replicas_equal,), _compared(replicas), _silent(replicas, nodes)),
+        _check_properties(
+            "nothing lost", history, (lost,), f"{len(acknowledged):,} acknowledged, all read back unchanged"
+        ),
+        _check_properties("nothing twice", history, (no_duplicate, offset_agreement), f"{count}, no row twice"),
+        _check_properties("nothing foreign", history, (no_phantom,), f"{count}, each of which was sent"),
+        _check_properties("each key in row order", history, (producer_order,), f"{len(keys):,} keys in order", apart),
+        _check_properties(
+            "replicas equal",
+            history,
+            (replicas_equal,),
+            _format_compared_replicas(replicas),
+            _missing_replica_problems(replicas, nodes),
+        ),
     )
 
 
-def _history(sent: Sequence[SentRecord], read: Sequence[ReadRecord], replicas: Sequence[Replica]) -> History:
+def _build_history(sent: Sequence[SentRecord], read: Sequence[ReadRecord], replicas: Sequence[Replica]) -> History:
     """Convert the sent and consumed records to the history that is checked for loss, duplicates and reordering.
 
     Each key counts as a client with ordered records, and an altered record counts as one that was never sent.
@@ -118,20 +126,20 @@ def _history(sent: Sequence[SentRecord], read: Sequence[ReadRecord], replicas: S
     for record in sent:
         contents[record.row] = record.key, record.digest
         client = f"row {record.row}" if record.key is None else f"key {record.key.decode(errors='replace')}"
-        history.sent(client, f"{record.partition}", record.row, record.offset)
+        history.add_send(client, f"{record.partition}", record.row, record.offset)
         history.texts[record.row] = f"row {record.row}"
     for stored in sorted(read, key=lambda record: (record.partition, record.offset)):
         is_same = contents.get(stored.row) == (stored.key, stored.digest)
-        history.stored(f"{stored.partition}", stored.offset, stored.row if is_same else FOREIGN)
+        history.add_stored(f"{stored.partition}", stored.offset, stored.row if is_same else FOREIGN)
     return history
 
 
-def _compared(replicas: Sequence[Replica]) -> str:
+def _format_compared_replicas(replicas: Sequence[Replica]) -> str:
     ends = {replica.partition: replica.log_index for replica in replicas}
     return f"partition (at log index): {', '.join(f'{name} at {index:,}' for name, index in sorted(ends.items()))}"
 
 
-def _silent(replicas: Sequence[Replica], nodes: Iterable[int]) -> list[str]:
+def _missing_replica_problems(replicas: Sequence[Replica], nodes: Iterable[int]) -> list[str]:
     """Return one problem description for each replica that is empty or missing from its node's report."""
     reported = {(replica.node, replica.partition) for replica in replicas}
     partitions = sorted({partition for _, partition in reported})
@@ -145,7 +153,7 @@ def _silent(replicas: Sequence[Replica], nodes: Iterable[int]) -> list[str]:
     ]
 
 
-def _hold(
+def _check_properties(
     name: str,
     history: History,
     properties: Sequence[Callable[[History], Findings]],

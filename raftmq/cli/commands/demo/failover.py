@@ -13,7 +13,7 @@ from rich.console import RenderableType
 
 import raftmq
 from raftmq.cli.commands.demo import delivery_verification as checks
-from raftmq.cli.commands.demo.dataset import Dataset, row_of
+from raftmq.cli.commands.demo.dataset import Dataset, row_number
 from raftmq.cli.commands.demo.delivery_verification import Check, ReadRecord, SentRecord
 from raftmq.cli.commands.demo.progress import Advance, View
 from raftmq.cli.exit_codes import CommandError, ExitCode
@@ -73,11 +73,11 @@ class Demo:
             await client.admin.create_topic(
                 TOPIC, partitions=PARTITIONS, replication_factor=REPLICAS, min_in_sync_replicas=MIN_IN_SYNC
             )
-            self._view.event(
+            self._view.print_event(
                 f"topic '{TOPIC}': {PARTITIONS} partitions, {REPLICAS} replicas, min in-sync {MIN_IN_SYNC}"
             )
             produced = await self._produce(client)
-            with self._view.phase(f"node {produced.killed} catches up"):
+            with self._view.show_phase(f"node {produced.killed} catches up"):
                 assert produced.recovery is not None, "the node was started again before the last record was sent"
                 recovered_at = await produced.recovery
             read, read_seconds = await self._read_back(client)
@@ -92,7 +92,7 @@ class Demo:
             standstill=statistics.longest_pauses(produced.batches, produced.killed_at, recovered_at),
             recovery_seconds=recovered_at - produced.restarted_at,
             read_seconds=read_seconds,
-            checks=checks.judge(self._rows, produced.sent, read, replicas, self._cluster.nodes[:REPLICAS]),
+            checks=checks.verify_delivery(self._rows, produced.sent, read, replicas, self._cluster.nodes[:REPLICAS]),
         )
 
     # -- produce, kill, restart ------------------------------------------------------------------------------------
@@ -100,14 +100,14 @@ class Demo:
     async def _produce(self, client: Client) -> ProduceResults:
         loop = asyncio.get_running_loop()
         produced = ProduceResults(began=loop.time())
-        self._view.event(f"producing {self._rows:,} records of {self._dataset.name} with acks=all")
-        with self._view.phase("produce", self._rows, "acknowledged") as advance:
+        self._view.print_event(f"producing {self._rows:,} records of {self._dataset.name} with acks=all")
+        with self._view.show_phase("produce", self._rows, "acknowledged") as advance:
             async with client.producer(TOPIC, acks=Acks.ALL, buffer_bytes=BUFFER_BYTES) as producer:
                 await self._send_all(client, producer, produced, advance)
                 await self._drain(producer, produced, advance)
         if produced.failure is not None:
             raise produced.failure
-        self._view.event(f"all {produced.acknowledged:,} acknowledged")
+        self._view.print_event(f"all {produced.acknowledged:,} acknowledged")
         return produced
 
     async def _send_all(self, client: Client, producer: Producer, produced: ProduceResults, advance: Advance) -> None:
@@ -118,7 +118,7 @@ class Demo:
                 await self._restart(client, produced)
             receipt = await producer.enqueue(record.value, key=record.key)
             sent = SentRecord(record.row, record.key, checks.digest(record.value))
-            receipt.add_done_callback(partial(self._acknowledged, produced, sent))
+            receipt.add_done_callback(partial(self._on_receipt, produced, sent))
             produced.sent.append(sent)
             produced.payload_bytes += len(record.value) + len(record.key or b"")
             if record.row % YIELD_EVERY == 0:
@@ -133,7 +133,7 @@ class Demo:
         produced.ended = asyncio.get_running_loop().time()
         advance(self._rows)
 
-    def _acknowledged(self, produced: ProduceResults, sent: SentRecord, receipt: asyncio.Future[RecordReceipt]) -> None:
+    def _on_receipt(self, produced: ProduceResults, sent: SentRecord, receipt: asyncio.Future[RecordReceipt]) -> None:
         if receipt.cancelled():
             return
         error = receipt.exception()
@@ -160,7 +160,7 @@ class Demo:
         produced.killed = NodeId(node)
         produced.killed_at = asyncio.get_running_loop().time()
         await self._cluster.kill(produced.killed)
-        self._view.event(
+        self._view.print_event(
             f"node {node}, leader of {count} of {PARTITIONS} partitions, killed with SIGKILL at "
             f"{produced.acknowledged:,} acknowledged",
             style="bold red",
@@ -171,7 +171,7 @@ class Demo:
         await self._cluster.start(produced.killed)
         produced.restarted_at = asyncio.get_running_loop().time()
         produced.recovery = asyncio.create_task(self._wait_in_sync(client, produced.killed))
-        self._view.event(f"node {produced.killed} started again at {produced.acknowledged:,} acknowledged")
+        self._view.print_event(f"node {produced.killed} started again at {produced.acknowledged:,} acknowledged")
 
     # -- afterwards ------------------------------------------------------------------------------------------------
 
@@ -182,22 +182,22 @@ class Demo:
         except TimeoutError as error:
             hint = f"the node's log: {self._cluster.log_file(node)}"
             raise CommandError(str(error), hint=hint, code=ExitCode.FAILED) from error
-        self._view.event(f"node {node} is in sync again")
+        self._view.print_event(f"node {node} is in sync again")
         return asyncio.get_running_loop().time()
 
     async def _read_back(self, client: Client) -> tuple[list[ReadRecord], float]:
         loop = asyncio.get_running_loop()
         began = loop.time()
         read: list[ReadRecord] = []
-        with self._view.phase("read back", self._rows, "records") as advance:
+        with self._view.show_phase("read back", self._rows, "records") as advance:
             async with client.consumer(TOPIC, start="earliest", until="high_watermark") as consumer:
                 async for batch in consumer.batches():
                     read += [
-                        ReadRecord(r.partition, r.offset, row_of(r.value), r.key, checks.digest(r.value))
+                        ReadRecord(r.partition, r.offset, row_number(r.value), r.key, checks.digest(r.value))
                         for r in batch.records
                     ]
                     advance(len(read))
-        self._view.event(f"{len(read):,} records read back")
+        self._view.print_event(f"{len(read):,} records read back")
         return read, loop.time() - began
 
     async def _compare_replicas(self, client: Client) -> Sequence[Replica]:
@@ -207,7 +207,7 @@ class Demo:
         """
         loop = asyncio.get_running_loop()
         deadline = loop.time() + SETTLE_SECONDS
-        with self._view.phase("compare replicas"):
+        with self._view.show_phase("compare replicas"):
             while True:
                 replicas = [replica for node in self._cluster.nodes for replica in await _replicas_of(client, node)]
                 indexes = {(replica.partition, replica.log_index) for replica in replicas}
@@ -279,14 +279,14 @@ class Report:
         return [
             ("produced with acks=all", f"{self.records / self.produce_seconds:,.0f} records/s"),
             ("", f"{self.payload_bytes / self.produce_seconds / MEGABYTE:,.1f} MB/s"),
-            ("ack latency p50", _milliseconds(self.ack_latency.p50)),
-            ("ack latency p99", _milliseconds(self.ack_latency.p99)),
-            ("ack latency max", _milliseconds(self.ack_latency.maximum)),
-            (f"failover time after the kill of node {self.killed_node}", _milliseconds(worst)),
+            ("ack latency p50", _format_milliseconds(self.ack_latency.p50)),
+            ("ack latency p99", _format_milliseconds(self.ack_latency.p99)),
+            ("ack latency max", _format_milliseconds(self.ack_latency.maximum)),
+            (f"failover time after the kill of node {self.killed_node}", _format_milliseconds(worst)),
             ("killed node in sync again after its restart", f"{self.recovery_seconds:,.1f} s"),
             ("read back", f"{self.records / self.read_seconds:,.0f} records/s"),
         ]
 
 
-def _milliseconds(seconds: float) -> str:
+def _format_milliseconds(seconds: float) -> str:
     return f"{seconds * 1000:,.0f} ms"

@@ -111,24 +111,24 @@ class FlashSale:
             await client.admin.create_topic(TOPIC, partitions=PARTITIONS, max_depth_records=DEPTH)
             tasks = {asyncio.create_task(self._work(client)), asyncio.create_task(self._watch())}
             try:
-                await self._rush()
-                self._view.event("the overload is over: the workers are draining the backlog")
+                await self._send_overload()
+                self._view.print_event("the overload is over: the workers are draining the backlog")
                 self._hurry.set()
-                self._look_round()
+                self._sample_progress()
                 async with asyncio.timeout(120):
                     await self._all_served.wait()
             except TimeoutError:
-                self._view.event("accepted records were not processed", style="red")
+                self._view.print_event("accepted records were not processed", style="red")
             finally:
                 for task in tasks:
                     task.cancel()
                 await asyncio.wait(tasks)
-        self._judge()
+        self._check_outcome()
         return self._sale
 
     # -- buyers --------------------------------------------------------------------------------------------------------
 
-    async def _rush(self) -> None:
+    async def _send_overload(self) -> None:
         """Send records at ten times the rate that the consumers can process, without waiting for earlier sends to
         finish.
         """
@@ -140,19 +140,23 @@ class FlashSale:
             NodeChannel(Address(node.host, node.client_port), credentials=credentials)
             for node in self._cluster.config.nodes
         ]
-        await asyncio.gather(*(self._offer(node, partition) for partition, node in enumerate(nodes)))
+        await asyncio.gather(*(self._offer_batch(node, partition) for partition, node in enumerate(nodes)))
         sale.memory_before = self._memory()
-        self._view.event(f"{DRAIN_PER_S * RUSH:,} records/s are offered, {DRAIN_PER_S:,} records/s can be processed")
+        self._view.print_event(
+            f"{DRAIN_PER_S * RUSH:,} records/s are offered, {DRAIN_PER_S:,} records/s can be processed"
+        )
         began = loop.time()
         calls = sale.seconds * DRAIN_PER_S * RUSH // BASKET
         offers = []
         for turn in range(calls):
-            offers.append(asyncio.create_task(self._offer(nodes[turn % len(nodes)], turn // len(nodes) % PARTITIONS)))
+            offers.append(
+                asyncio.create_task(self._offer_batch(nodes[turn % len(nodes)], turn // len(nodes) % PARTITIONS))
+            )
             await asyncio.sleep(max(0.0, began + (turn + 1) * BASKET / DRAIN_PER_S / RUSH - loop.time()))
         await asyncio.gather(*offers)
         await asyncio.gather(*(node.close() for node in nodes))
 
-    async def _offer(self, node: NodeChannel, partition: int) -> None:
+    async def _offer_batch(self, node: NodeChannel, partition: int) -> None:
         """Send one batch of the demo's records without retries, and record whether it was accepted."""
         sale = self._sale
         numbers = range(sale.offered, sale.offered + BASKET)
@@ -183,9 +187,9 @@ class FlashSale:
         if not self._hurry.is_set():
             await asyncio.sleep(max(0.0, self._due - now))
         self._sale.served.add(int(message.value or b"-1"))
-        self._look_round()
+        self._sample_progress()
 
-    def _look_round(self) -> None:
+    def _sample_progress(self) -> None:
         if self._hurry.is_set() and self._sale.accepted <= self._sale.served:
             self._all_served.set()
 
@@ -198,16 +202,16 @@ class FlashSale:
             await asyncio.sleep(0.5)
             for node, resident in self._memory().items():
                 sale.memory_peak[node] = max(resident, sale.memory_peak.get(node, 0))
-            sale.deepest = max(sale.deepest, await asyncio.to_thread(self._depth))
+            sale.deepest = max(sale.deepest, await asyncio.to_thread(self._largest_backlog))
             turn += 1
             if turn % 4 == 0:
                 memory = " ".join(str(mib) for mib in self._memory().values())
-                self._view.event(
+                self._view.print_event(
                     f"offered {sale.offered:,}, accepted {len(sale.accepted):,}, refused {sale.refused:,}, "
                     f"served {len(sale.served):,}; nodes have {memory} MiB"
                 )
 
-    def _depth(self) -> int:
+    def _largest_backlog(self) -> int:
         """Return the largest backlog of any partition, in records, according to the nodes' metrics."""
         deepest = 0.0
         for node in self._cluster.config.nodes:
@@ -221,7 +225,7 @@ class FlashSale:
         pids = {int(node): self._cluster.pid(node) for node in self._cluster.nodes}
         return {node: resource_usage.read(pid).memory_bytes >> 20 for node, pid in pids.items() if pid is not None}
 
-    def _judge(self) -> None:
+    def _check_outcome(self) -> None:
         sale = self._sale
         lost = sale.accepted - sale.served
         strange = sale.served - sale.accepted - sale.doubtful

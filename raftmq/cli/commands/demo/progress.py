@@ -21,14 +21,14 @@ class View:
         self._console = console
         self._began = time.monotonic()
 
-    def event(self, text: str, style: str = "") -> None:
+    def print_event(self, text: str, style: str = "") -> None:
         """Print one line about an event, with the time since the start."""
         self._console.print(
             f"[dim]{time.monotonic() - self._began:6.1f} s[/]  {escape(text)}", style=style or None, soft_wrap=True
         )
 
     @contextmanager
-    def phase(self, title: str, total: int | None = None, unit: str = "") -> Iterator[Advance]:
+    def show_phase(self, title: str, total: int | None = None, unit: str = "") -> Iterator[Advance]:
         """Show a progress bar during the block, on a terminal only. If `total` is None, the bar is indeterminate."""
         with Progress(
             TextColumn("          {task.description}"),

@@ -41,7 +41,7 @@ async def _import(client: Client, plan: AccessPlan, result: ImportResult, dry_ru
     granted = _grants(present.rules)
     users = dict(plan.users)
     new = [name for name, user in users.items() if user.make_verifiers is not None and name not in existing]
-    for name in _privileged(new, plan, present, granted):
+    for name in _find_privileged_users(new, plan, present, granted):
         why = "the name already has other permissions in raftmq, which the imported password would gain"
         plan.left_out.add("users", why, name)
         del users[name]
@@ -73,7 +73,7 @@ def _grants(rules: Iterable[AccessRule]) -> set[_Grant]:
     }
 
 
-def _privileged(names: list[str], plan: AccessPlan, present: AccessRules, granted: set[_Grant]) -> list[str]:
+def _find_privileged_users(names: list[str], plan: AccessPlan, present: AccessRules, granted: set[_Grant]) -> list[str]:
     """Return the RabbitMQ users whose names already have more permissions in this cluster than the import would give
     them.
 

@@ -38,7 +38,7 @@ _ABOUT_ME = {
 
 
 @dataclass(frozen=True)
-class Address:
+class AmqpUrl:
     """The parts of an AMQP URL."""
 
     host: str
@@ -49,7 +49,7 @@ class Address:
     is_tls: bool
 
     @classmethod
-    def parse(cls, url: str) -> Address:
+    def parse(cls, url: str) -> AmqpUrl:
         """Parse an AMQP URL. Raises ValueError, whose message never quotes the URL because it may contain a
         password."""
         try:
@@ -66,7 +66,7 @@ class Address:
         return f"{self.host}:{self.port}"
 
 
-class Delivery(NamedTuple):
+class SourceDelivery(NamedTuple):
     """A message received from the source broker."""
 
     tag: int
@@ -77,7 +77,7 @@ class Delivery(NamedTuple):
 
 
 @asynccontextmanager
-async def opened(address: Address, queue: str, ca: Path | None) -> AsyncIterator[Source]:
+async def open_source(address: AmqpUrl, queue: str, ca: Path | None) -> AsyncIterator[SourceQueueConsumer]:
     """Connect to the source broker for the duration of the block.
 
     `ca` signs the broker's certificate, and None uses the system's CAs. Messages that are unacknowledged when the block
@@ -90,8 +90,8 @@ async def opened(address: Address, queue: str, ca: Path | None) -> AsyncIterator
     except OSError as error:
         why = error.strerror or "it does not answer"
         raise CommandError(f"{address} cannot be reached: {why}", code=ExitCode.UNAVAILABLE) from None
-    source = Source(address, queue, reader, writer)
-    beating = asyncio.create_task(source.beat())
+    source = SourceQueueConsumer(address, queue, reader, writer)
+    beating = asyncio.create_task(source.send_heartbeats())
     try:
         await source.sign_in()
         yield source
@@ -100,21 +100,21 @@ async def opened(address: Address, queue: str, ca: Path | None) -> AsyncIterator
         writer.close()
 
 
-class Source:
+class SourceQueueConsumer:
     """A connection that consumes one queue at the source broker.
 
     It reads from the socket only while a caller is waiting, so unread messages stay at the broker. Every method can be
     cancelled.
     """
 
-    def __init__(self, address: Address, queue: str, reader: asyncio.StreamReader, writer: asyncio.StreamWriter):
+    def __init__(self, address: AmqpUrl, queue: str, reader: asyncio.StreamReader, writer: asyncio.StreamWriter):
         self.queue = queue
         self._address = address
         self._reader = reader
         self._writer = writer
         self._unread = b""
         self._answers: deque[tuple[str, SimpleNamespace]] = deque()
-        self._arrived: list[Delivery] = []
+        self._arrived: list[SourceDelivery] = []
         self._deliver = SimpleNamespace()
         self._properties = b""
         self._body: list[bytes] = []
@@ -125,20 +125,20 @@ class Source:
     async def sign_in(self) -> None:
         address = self._address
         self._writer.write(methods.PROTOCOL)
-        await self._answer("connection.start")
+        await self._wait_for_reply("connection.start")
         response = f"\0{address.user}\0{address.password}".encode()
         self._send("connection.start_ok", properties=_ABOUT_ME, mechanism="PLAIN", response=response, locale="en_US")
-        offered = await self._answer("connection.tune")
+        offered = await self._wait_for_reply("connection.tune")
         self._send(
             "connection.tune_ok",
             channels=_CHANNEL,
             frame_bytes=offered.frame_bytes or FRAME_BYTES,
             heartbeat_s=HEARTBEAT_S,
         )
-        await self._ask("connection.open", vhost=address.vhost)
-        await self._ask("channel.open")
+        await self._call_method("connection.open", vhost=address.vhost)
+        await self._call_method("channel.open")
 
-    async def beat(self) -> None:
+    async def send_heartbeats(self) -> None:
         """Send heartbeats, which keep the connection alive even while nothing reads from it."""
         while True:
             await asyncio.sleep(HEARTBEAT_S / 3)
@@ -148,12 +148,12 @@ class Source:
 
     async def count(self) -> tuple[int, int]:
         """Return the queue's number of ready messages and of consumers."""
-        answer = await self._ask("queue.declare", name=self.queue, passive=True)
+        answer = await self._call_method("queue.declare", name=self.queue, passive=True)
         return answer.messages, answer.consumers
 
     async def consume(self) -> None:
-        await self._ask("basic.qos", count=PREFETCH)
-        self._consumer = (await self._ask("basic.consume", name=self.queue)).tag
+        await self._call_method("basic.qos", count=PREFETCH)
+        self._consumer = (await self._call_method("basic.consume", name=self.queue)).tag
 
     def stop(self) -> None:
         """Cancel the AMQP consumer. Messages that the broker has already sent can still be received with `take`."""
@@ -166,13 +166,13 @@ class Source:
 
     async def close(self) -> None:
         """Close the connection, and wait until the broker has processed all acknowledgements."""
-        await self._ask("channel.close", code=200)
-        await self._ask("connection.close", code=200)
+        await self._call_method("channel.close", code=200)
+        await self._call_method("connection.close", code=200)
 
     def acknowledge(self, tag: int, *, with_earlier: bool) -> None:
         self._send("basic.ack", tag=tag, multiple=with_earlier)
 
-    async def take(self, wait_s: float) -> list[Delivery]:
+    async def take(self, wait_s: float) -> list[SourceDelivery]:
         """Return the next messages, or [] if none arrives within `wait_s`."""
         while not self._arrived and not self._is_cancelled and await self._read(wait_s):
             pass
@@ -187,19 +187,19 @@ class Source:
             channel = 0 if name.startswith("connection.") else _CHANNEL
             self._writer.write(methods.frame(METHOD, channel, methods.encode(name, **values)))
 
-    async def _ask(self, name: str, /, **values: Any) -> SimpleNamespace:
+    async def _call_method(self, name: str, /, **values: Any) -> SimpleNamespace:
         self._send(name, **values)
-        return await self._answer(f"{name}_ok")
+        return await self._wait_for_reply(f"{name}_ok")
 
-    async def _answer(self, name: str) -> SimpleNamespace:
+    async def _wait_for_reply(self, name: str) -> SimpleNamespace:
         while True:
             while self._answers:
                 if (answer := self._answers.popleft())[0] == name:  # other replies belong to cancelled calls
                     return answer[1]
             if not await self._read(SILENCE_S):
-                raise self._lost(f"has not answered for {SILENCE_S:.0f} s")
+                raise self._connection_error(f"has not answered for {SILENCE_S:.0f} s")
 
-    def _lost(self, what: str) -> CommandError:
+    def _connection_error(self, what: str) -> CommandError:
         return CommandError(f"{self._address} {what}", code=ExitCode.UNAVAILABLE)
 
     async def _read(self, wait_s: float) -> bool:
@@ -210,9 +210,9 @@ class Source:
         except OSError as error:
             if limit.expired():
                 return False
-            raise self._lost(f"was disconnected: {error.strerror or error}") from None
+            raise self._connection_error(f"was disconnected: {error.strerror or error}") from None
         if not chunk:
-            raise self._lost("has closed the connection")
+            raise self._connection_error("has closed the connection")
         data = self._unread + chunk
         at = 0
         try:
@@ -242,7 +242,7 @@ class Source:
             self._left -= len(payload)
         if kind in (HEADER, BODY) and not self._left:
             route = route_of(self._deliver.exchange, self._deliver.key)
-            self._arrived.append(Delivery(self._deliver.tag, route, self._properties, b"".join(self._body)))
+            self._arrived.append(SourceDelivery(self._deliver.tag, route, self._properties, b"".join(self._body)))
 
     def _on_method(self, name: str, values: SimpleNamespace) -> None:
         if name == "basic.deliver":
@@ -254,6 +254,8 @@ class Source:
         elif name == "basic.cancel_ok":
             self._is_cancelled = True
         elif name == "basic.cancel":
-            raise self._lost(f"stopped delivering from queue {self.queue}: the queue was deleted, or its node is down")
+            raise self._connection_error(
+                f"stopped delivering from queue {self.queue}: the queue was deleted, or its node is down"
+            )
         else:
             self._answers.append((name, values))

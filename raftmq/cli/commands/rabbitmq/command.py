@@ -17,9 +17,9 @@ from raftmq.cli.command_runner import JsonOption, RetryNotifier, Target, client_
 from raftmq.cli.commands.rabbitmq import amqp_consumer, definitions, vhost_selection
 from raftmq.cli.commands.rabbitmq.access_import import import_access
 from raftmq.cli.commands.rabbitmq.message_transfer import Move
-from raftmq.cli.commands.rabbitmq.topology_import import KINDS, ImportResult, carry_out
+from raftmq.cli.commands.rabbitmq.topology_import import KINDS, ImportResult, import_topology
 from raftmq.cli.exit_codes import CommandError, ExitCode
-from raftmq.cli.input.options import reading_of
+from raftmq.cli.input.options import build_read_options
 from raftmq.common.virtual_hosts import DEFAULT_VHOST, VirtualHost
 from raftmq.errors import UnknownTopic
 from raftmq.protocols.amqp.declarations import from_label
@@ -71,16 +71,16 @@ async def import_definitions(
     Everything that is skipped is listed. The import is safe to repeat, and never removes anything. If an object already
     exists with different settings, the rest is created and the exit code is 4.
     """
-    exported = definitions.read(file, reading_of(encoding).encoding)
-    vhosts = vhost_selection.selected(exported, vhost, into)
+    exported = definitions.read(file, build_read_options(encoding).encoding)
+    vhosts = vhost_selection.select_vhosts(exported, vhost, into)
     async with target.client() as client:
         with output.notices.status("importing"):
             vhosts, new = await vhost_selection.destinations_of_import(client, exported, vhosts, vhost, into)
             plans = plans_of(exported, vhosts)
             access = AccessPlan() if skip_users else access_plan_of(exported, vhosts, all_users=vhost is None)
-            outcome = await carry_out(client, plans, new, dry_run=dry_run)
+            outcome = await import_topology(client, plans, new, dry_run=dry_run)
             await import_access(client, access, outcome, dry_run=dry_run)
-    _show(*_remarks(exported, vhosts, plans, access), outcome, dry_run=dry_run, as_json=as_json)
+    _show(*_collect_remarks(exported, vhosts, plans, access), outcome, dry_run=dry_run, as_json=as_json)
     if outcome.missing_vhosts:
         raise CommandError(
             f"the queues and exchanges of {output.plural(outcome.missing_vhosts, 'virtual host')} were not imported",
@@ -95,7 +95,7 @@ async def import_definitions(
         )
 
 
-def _remarks(
+def _collect_remarks(
     exported: Definitions, vhosts: Collection[str], plans: Sequence[Plan], access: AccessPlan
 ) -> tuple[Remarks, Remarks]:
     """Collect the objects that a RabbitMQ import skipped, and those that it changed, with the reasons.
@@ -124,7 +124,7 @@ def _show(left_out: Remarks, changed: Remarks, outcome: ImportResult, *, dry_run
     if as_json:
         numbers = {name: {kind: counted[kind] for kind in KINDS} for name, counted in counts.items()}
         output.show_json(
-            {"dry_run": dry_run, **numbers, **{name: _listed(section) for name, section in remarks.items()}}
+            {"dry_run": dry_run, **numbers, **{name: _remarks_to_json(section) for name, section in remarks.items()}}
         )
         return
     columns = ("", *(("#to create", "#to alter") if dry_run else ("#created", "#altered")), "#existing")
@@ -133,14 +133,14 @@ def _show(left_out: Remarks, changed: Remarks, outcome: ImportResult, *, dry_run
         ("skipped", "imported with changes", "already exists with different settings"), remarks.values(), strict=True
     ):
         if section:
-            output.say(f"\n{title}:")
+            output.print_text(f"\n{title}:")
         for (what, why), names in section.items():
             more = f", and {len(names) - NAMES_SHOWN:,} more (--json lists all)" if len(names) > NAMES_SHOWN else ""
             for line in (f"  {what}: {', '.join([*names][:NAMES_SHOWN])}{more}", f"    {why}"):
-                output.say(output.printable(line))
+                output.print_text(output.printable(line))
 
 
-def _listed(remarks: Remarks) -> list[dict[str, object]]:
+def _remarks_to_json(remarks: Remarks) -> list[dict[str, object]]:
     return [{"what": what, "why": why, "names": [*names]} for (what, why), names in remarks.items()]
 
 
@@ -183,7 +183,7 @@ async def move(
     interruption. Ctrl-C leaves no message in both brokers, but a crash may.
     """
     try:
-        address = amqp_consumer.Address.parse(url)
+        address = amqp_consumer.AmqpUrl.parse(url)
     except ValueError as error:
         raise typer.BadParameter(str(error), param_hint="--from") from None
     if ca is not None and not address.is_tls:
@@ -199,10 +199,10 @@ async def move(
             raise CommandError(
                 f"queue {to or queue} does not exist in {where}", hint=hint, code=ExitCode.REFUSED
             ) from None
-        async with client.producer(name) as producer, amqp_consumer.opened(address, queue, ca) as opened:
+        async with client.producer(name) as producer, amqp_consumer.open_source(address, queue, ca) as opened:
             ready, consumers = await opened.count()
             if consumers:
-                output.notice(
+                output.print_notice(
                     f"{queue} has {output.plural(consumers, 'consumer')} in RabbitMQ: the messages that they receive "
                     "are not moved"
                 )
@@ -222,7 +222,7 @@ async def _run_move(moving: Move, wanted: int | None, *, as_json: bool) -> None:
             await asyncio.shield(running)
         except asyncio.CancelledError:
             moving.is_ending = True
-            output.notice("stopping once the messages in flight are moved")
+            output.print_notice("stopping once the messages in flight are moved")
             await running
         left, _ = await moving.source.count()
         await moving.source.close()
@@ -252,6 +252,6 @@ def _progress(total: int | None) -> Iterator[Callable[[int], None]]:
             bar.update(task, completed=moved)
             if not is_shown and time.monotonic() >= reported_s + PROGRESS_INTERVAL_S:
                 reported_s = time.monotonic()
-                output.notice(f"{moved:,} moved{'' if total is None else f' of {total:,}'}")
+                output.print_notice(f"{moved:,} moved{'' if total is None else f' of {total:,}'}")
 
         yield progress

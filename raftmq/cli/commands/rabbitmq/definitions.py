@@ -14,8 +14,8 @@ from typing import Any
 
 from raftmq.cli.exit_codes import CommandError, ExitCode
 from raftmq.cli.input import line_reader
-from raftmq.cli.input.line_splitter import RowError, text_of
-from raftmq.server.definitions.rabbitmq.export_schema import Definitions, validated
+from raftmq.cli.input.line_splitter import RowError, decode_line
+from raftmq.server.definitions.rabbitmq.export_schema import Definitions, validate_definitions
 
 EXPORT = "create the file with 'rabbitmqctl export_definitions FILE'"
 _BEGIN = re.compile(r"^[\s\ufeff]*?(?=\{\s*(?:[\"}]|$)|\[\s*[{\]])", re.MULTILINE)
@@ -28,7 +28,7 @@ def read(file: Path, encoding: str | None = None) -> Definitions:
     """Read the definitions from `file`, or from standard input if it is "-". Raises CommandError."""
     try:
         with nullcontext(sys.stdin.buffer) if file == line_reader.STDIN else file.open("rb") as opened:
-            return parse(b"".join(line_reader.chunks(opened.read, unpacks=True)), encoding)
+            return parse(b"".join(line_reader.read_chunks(opened.read, unpacks=True)), encoding)
     except (*line_reader.Unreadable, RowError) as error:
         reason = getattr(error, "strerror", None) or error
         raise CommandError(f"{file}: {reason}", hint=EXPORT, code=ExitCode.USAGE) from None
@@ -36,21 +36,21 @@ def read(file: Path, encoding: str | None = None) -> Definitions:
 
 def parse(data: bytes, encoding: str | None = None) -> Definitions:
     """Parse the contents of a definitions file. Raises RowError."""
-    document = _document(_text(data, encoding))
+    document = _parse_document(_decode_text(data, encoding))
     if not isinstance(document, dict) or not document.keys() & Definitions.model_fields.keys():
         raise RowError("the file contains no definitions: it must be a JSON object with queues, exchanges or bindings")
     try:
-        return validated(document)
+        return validate_definitions(document)
     except ValueError as error:
         raise RowError(str(error)) from None
 
 
-def _text(data: bytes, encoding: str | None) -> str:
+def _decode_text(data: bytes, encoding: str | None) -> str:
     if data.startswith(_ERLANG_TERM):
         raise RowError("the file is in Erlang's term format: export it with --format json")
     codec = encoding or json.detect_encoding(data)
     try:
-        text = text_of(data) if codec == "utf-8" else data.decode(codec)
+        text = decode_line(data) if codec == "utf-8" else data.decode(codec)
     except UnicodeError as error:
         raise RowError(f"the file is not valid {codec.upper()}: {error}") from None
     if encoding is None and codec != "utf-8" and (match := re.search(r"[^\0-\x7f\ufeff]+", text)):
@@ -65,7 +65,7 @@ def _text(data: bytes, encoding: str | None) -> str:
     return text
 
 
-def _document(text: str) -> Any:
+def _parse_document(text: str) -> Any:
     begin = _BEGIN.search(text)
     if begin is None:
         first = text.strip().partition("\n")[0].strip()

@@ -11,7 +11,7 @@ import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
-from raftmq.cli.commands.rabbitmq.amqp_consumer import PREFETCH, SILENCE_S, Delivery, Source
+from raftmq.cli.commands.rabbitmq.amqp_consumer import PREFETCH, SILENCE_S, SourceDelivery, SourceQueueConsumer
 from raftmq.cli.exit_codes import CommandError, ExitCode, explain
 from raftmq.client import NewRecord
 from raftmq.client.producer import Producer
@@ -20,7 +20,7 @@ from raftmq.core.metadata.policy_definitions import AT_ONCE_MS
 from raftmq.core.records.batch import PRIORITY_MAX
 from raftmq.errors import RaftmqError
 from raftmq.protocols.amqp.declarations import Declaration
-from raftmq.protocols.amqp.records.record_mapping import written_record
+from raftmq.protocols.amqp.records.record_mapping import serialize_record
 from raftmq.protocols.amqp.wire.errors import AmqpError
 from raftmq.protocols.amqp.wire.message_envelope import Envelope
 from raftmq.v1 import types_pb2
@@ -32,14 +32,14 @@ TRICKLE_S = 2.0
 """How long a stop waits for a pause in a queue that is empty but keeps receiving messages."""
 
 
-def record_of(delivery: Delivery, queue: Declaration | None, now_ms: int) -> NewRecord:
+def record_of(delivery: SourceDelivery, queue: Declaration | None, now_ms: int) -> NewRecord:
     """Convert a delivery to a record. `queue` is None if the topic was not declared as an AMQP queue.
 
     The message's TTL restarts, because AMQP does not report how much of it is left. The record has the legacy
     format, which clusters of every version can read. Raises AmqpError.
     """
     envelope = Envelope(delivery.route, delivery.properties)
-    (record,) = types_pb2.RecordSet.FromString(written_record(envelope, b"", is_legacy=True)).records
+    (record,) = types_pb2.RecordSet.FromString(serialize_record(envelope, b"", is_legacy=True)).records
     return NewRecord(
         delivery.body,
         headers=[(header.name, header.value) for header in record.headers],
@@ -53,7 +53,7 @@ def record_of(delivery: Delivery, queue: Declaration | None, now_ms: int) -> New
 class Move:
     """Moves the messages of one RabbitMQ queue to a raftmq topic."""
 
-    source: Source
+    source: SourceQueueConsumer
     producer: Producer
     queue: Declaration | None
     now_ms: Callable[[], int]
@@ -111,7 +111,7 @@ class Move:
             self.source.acknowledge(self._stored[-1], with_earlier=True)
             self._stored.clear()
 
-    async def _store(self, deliveries: list[Delivery]) -> None:
+    async def _store(self, deliveries: list[SourceDelivery]) -> None:
         """Append messages from RabbitMQ to the raftmq topic.
 
         If any fails, acknowledge the stored ones and raise CommandError for the first failure.

@@ -8,7 +8,7 @@ from collections.abc import Collection
 
 from raftmq.client import Client
 from raftmq.common.virtual_hosts import local_name
-from raftmq.core.metadata.policies import validated
+from raftmq.core.metadata.policies import validate_policy
 from raftmq.core.metadata.policy_definitions import QUORUM
 from raftmq.errors import InvalidArgument, PermissionDenied, PreconditionFailed, Unimplemented
 from raftmq.server.definitions.rabbitmq.import_plan import Plan
@@ -31,7 +31,9 @@ async def import_policies(
             (listed.name, listed.operator): listed for listed in await client.policies.list(plan.vhost.name)
         }
         new = [
-            validated(policy) for policy in plan.policies if (policy.name, policy.is_operator) not in existing_policies
+            validate_policy(policy)
+            for policy in plan.policies
+            if (policy.name, policy.is_operator) not in existing_policies
         ]
         for key in filter(plan.vhost.contains, other_queues):
             applied = plan.policy_of(local_name(key), QUORUM)

@@ -68,7 +68,7 @@ class ImportResult:
 
 
 @frozen
-class _Existing:
+class _ExistingTopology:
     """The topics, queue groups and exchanges that the cluster had before the import, keyed by their raftmq names."""
 
     topics: dict[str, TopicDescription]
@@ -79,14 +79,14 @@ class _Existing:
     default_queue_types: dict[VirtualHost, str]
 
 
-async def carry_out(
+async def import_topology(
     client: Client, plans: Sequence[Plan], new_vhosts: Collection[VirtualHost], *, dry_run: bool
 ) -> ImportResult:
     """Create the queues, exchanges and other objects that `plans` list for a RabbitMQ import, and record which ones
     were skipped. Raises RaftmqError.
     """
     groups = await client.queues.list_groups()
-    existing = _Existing(
+    existing = _ExistingTopology(
         {topic.name: topic for topic in await client.admin.list_topics()},
         {group.topic: group.settings for group in groups if group.group == GROUP},
         {exchange.name: exchange for exchange in await client.exchanges.list()},
@@ -100,7 +100,9 @@ async def carry_out(
 
 
 class _Import:
-    def __init__(self, client: Client, plan: Plan, existing: _Existing, outcome: ImportResult, dry_run: bool) -> None:
+    def __init__(
+        self, client: Client, plan: Plan, existing: _ExistingTopology, outcome: ImportResult, dry_run: bool
+    ) -> None:
         self._client = client
         self._plan = plan
         self._dry_run = dry_run
@@ -113,16 +115,16 @@ class _Import:
         if is_new_vhost and not await self._create_vhost():
             return
         (self._outcome.made if is_new_vhost else self._outcome.present)["vhosts"] += 1
-        await self._default_queue_type()
+        await self._set_default_queue_type()
         made = self._outcome.made
         existing = self._outcome.present
         await import_policies(self._client, self._plan, self._existing.other_queues, made, existing, self._dry_run)
         existing_exchanges = self._existing.exchanges
         present = {key: existing_exchanges[key] for key in self._plan.exchanges if key in existing_exchanges}
         # Create queues first, so that a cluster that is too full or too old for them fails before any binding exists.
-        await self._queues(can_validate=not is_new_vhost)
-        await self._exchanges(present)
-        await self._bindings(present)
+        await self._import_queues(can_validate=not is_new_vhost)
+        await self._import_exchanges(present)
+        await self._import_bindings(present)
 
     async def _create_vhost(self) -> bool:
         """Create the virtual host. If that is not possible, report why and return False, so that the import can go on
@@ -130,14 +132,14 @@ class _Import:
         """
         plan = self._plan
         try:
-            await self._do([partial(self._client.admin.create_virtual_host, plan.vhost.name)])
+            await self._apply_changes([partial(self._client.admin.create_virtual_host, plan.vhost.name)])
         except (AlreadyExists, InvalidArgument, PermissionDenied, PreconditionFailed, Unimplemented) as error:
             plan.left_out.add("virtual hosts", error.message, "everything")
             self._outcome.missing_vhosts += bool(plan.queues or plan.exchanges)
             return False
         return True
 
-    async def _default_queue_type(self) -> None:
+    async def _set_default_queue_type(self) -> None:
         """Set the virtual host's default queue type, unless it has one."""
         plan = self._plan
         wanted = plan.default_queue_type
@@ -149,18 +151,20 @@ class _Import:
             plan.left_out.add("default queue types", why, wanted)
             return
         try:
-            await self._do([partial(self._client.admin.alter_virtual_host, plan.vhost.name, default_queue_type=wanted)])
+            await self._apply_changes(
+                [partial(self._client.admin.alter_virtual_host, plan.vhost.name, default_queue_type=wanted)]
+            )
         except (PermissionDenied, PreconditionFailed, Unimplemented) as error:
             plan.left_out.add("default queue types", error.message, wanted)
 
-    async def _do(self, changes: list[Change]) -> None:
+    async def _apply_changes(self, changes: list[Change]) -> None:
         for first in range(0, 0 if self._dry_run else len(changes), AT_ONCE):
             batch = (change() for change in changes[first : first + AT_ONCE])
             for result in await asyncio.gather(*batch, return_exceptions=True):
                 if isinstance(result, BaseException):
                     raise result
 
-    def _agrees(self, kind: str, key: str, present: Declaration, wanted: Declaration) -> bool:
+    def _is_equivalent(self, kind: str, key: str, present: Declaration, wanted: Declaration) -> bool:
         try:
             expect_same(present, wanted, self._plan.vhost)
         except AmqpError as error:
@@ -169,7 +173,7 @@ class _Import:
             return False
         return True
 
-    async def _queues(self, *, can_validate: bool) -> None:
+    async def _import_queues(self, *, can_validate: bool) -> None:
         topics = self._existing.topics
         groups = self._existing.groups
         outcome = self._outcome
@@ -178,8 +182,10 @@ class _Import:
         for key, queue in self._plan.queues.items():
             if (topic := topics.get(key)) is None:
                 new[key] = queue
-            elif self._agrees("queues", key, from_label(topic.amqp_settings) or Declaration(key), queue.declared):
-                lacking = self._policies(topic, groups.get(key), queue)
+            elif self._is_equivalent(
+                "queues", key, from_label(topic.amqp_settings) or Declaration(key), queue.declared
+            ):
+                lacking = self._policy_changes(topic, groups.get(key), queue)
                 (outcome.altered if lacking else outcome.present)["queues"] += 1
                 changes += lacking
         outcome.made["queues"] += len(new)
@@ -189,7 +195,7 @@ class _Import:
             await self._create([_new_topic(key, queue, CLUSTER_VERSION) for key, queue in new.items()])
         except ClusterTooOld:
             await self._create([_new_topic(key, queue, LARGE_BATCHES - 1) for key, queue in new.items()])
-        await self._do(changes)
+        await self._apply_changes(changes)
 
     async def _create(self, topics: list[NewTopic]) -> None:
         """Create the topics in bulk. If the request times out while a new topic waits for its leader, continue with the
@@ -206,7 +212,7 @@ class _Import:
                     raise
                 topics = topics[[topic.name for topic in topics].index(error.metadata["topic"]) + 1 :]
 
-    def _policies(self, topic: TopicDescription, settings: QueueSettings | None, queue: Queue) -> list[Change]:
+    def _policy_changes(self, topic: TopicDescription, settings: QueueSettings | None, queue: Queue) -> list[Change]:
         """Return the API calls that update an existing queue's settings to match the imported RabbitMQ policies."""
         if queue.governed == queue.declared:
             return []
@@ -231,33 +237,33 @@ class _Import:
             changes.append(partial(self._client.admin.alter_topic, topic.name, unused_ms=queue.unused_ms))
         return changes
 
-    async def _exchanges(self, present: dict[str, ExchangeDescription]) -> None:
+    async def _import_exchanges(self, present: dict[str, ExchangeDescription]) -> None:
         changes: dict[str, Change] = {}
         for key, exchange in self._plan.exchanges.items():
             if key in present:
                 self._compare(present[key], exchange)
                 continue
             if exchange.alternate in changes:
-                await self._do([*changes.values()])
+                await self._apply_changes([*changes.values()])
                 changes.clear()
             kind = cast(ExchangeKindName, exchange.declared.kind.name.lower())
             changes[key] = partial(
                 self._client.exchanges.declare, key, kind, alternate=exchange.alternate, label=exchange.declared.label
             )
             self._outcome.made["exchanges"] += 1
-        await self._do([*changes.values()])
+        await self._apply_changes([*changes.values()])
 
     def _compare(self, present: ExchangeDescription, wanted: Exchange) -> None:
         types = {kind.name.lower(): name for kind, name in EXCHANGE_TYPES.items()}
         existing = from_label(present.label) or replace(wanted.declared, type=types.get(present.kind, present.kind))
-        if self._agrees("exchanges", present.name, existing, wanted.declared):
+        if self._is_equivalent("exchanges", present.name, existing, wanted.declared):
             self._outcome.present["exchanges"] += 1
             is_named = bool(present.label) and ALTERNATE_EXCHANGE in existing.arguments
             if wanted.alternate not in ("", present.alternate) and not is_named:
                 why = "an existing exchange keeps its alternate exchange: delete the exchange, and import again"
                 self._plan.left_out.add("alternates", why, f"{wanted.alternate} for {wanted.declared.name}")
 
-    async def _bindings(self, present: dict[str, ExchangeDescription]) -> None:
+    async def _import_bindings(self, present: dict[str, ExchangeDescription]) -> None:
         existing_bindings = {
             (
                 name,
@@ -282,7 +288,7 @@ class _Import:
             else:
                 changes.append(partial(self._bind, source, binding))
         self._outcome.made["bindings"] += len(changes)
-        await self._do(changes)
+        await self._apply_changes(changes)
 
     async def _bind(self, source: str, binding: Binding) -> None:
         await self._client.exchanges.bind(

@@ -18,7 +18,7 @@ from raftmq.errors import Unimplemented
 from raftmq.server.definitions.rabbitmq.export_schema import Definitions
 
 
-def selected(definitions: Definitions, vhost: str | None, into: str | None) -> dict[str, VirtualHost]:
+def select_vhosts(definitions: Definitions, vhost: str | None, into: str | None) -> dict[str, VirtualHost]:
     """Map each RabbitMQ virtual host to import (--vhost) to its destination virtual host in raftmq (--into). Raises
     CommandError.
     """
@@ -68,7 +68,7 @@ async def destinations_of_import(
     queues = {topic.name for topic in await client.admin.list_topics() if topic.amqp_settings}
     if existing == {DEFAULT_VHOST} and (earlier := earlier_import(definitions, vhost, queues)):
         notice = f"the queues of virtual host {earlier} are already in /, so the import continues there"
-        output.notice(output.printable(f"{notice}; to keep them separate, use --into {earlier}"))
+        output.print_notice(output.printable(f"{notice}; to keep them separate, use --into {earlier}"))
         return {earlier: DEFAULT_VHOST}, []
     _reject_duplicates(definitions, new, queues)
     return vhosts, new
@@ -116,6 +116,6 @@ async def destination_of_move(client: Client, source: str) -> VirtualHost:
     """
     vhost = VirtualHost(source)
     if vhost != DEFAULT_VHOST and await existing_vhosts(client) == {DEFAULT_VHOST}:
-        output.notice(output.printable(f"raftmq has no virtual host {source}, so the messages go to /"))
+        output.print_notice(output.printable(f"raftmq has no virtual host {source}, so the messages go to /"))
         return DEFAULT_VHOST
     return vhost

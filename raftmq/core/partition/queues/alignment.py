@@ -6,16 +6,16 @@ This is the only op that reopens a closed record. It leaves leased records alone
 from __future__ import annotations
 
 from raftmq.common.ids import Offset, WallMs
-from raftmq.core.partition.queues.command_handlers import pass_over
+from raftmq.core.partition.queues.command_handlers import skip_records
 from raftmq.core.partition.queues.commands import DONE, Align, CopiedDeadLetter, Done, Reopened
 from raftmq.core.partition.queues.dead_letters import ParkedRecord
 from raftmq.core.partition.queues.delivery_state import Now, QueueCounter, QueueGroup
-from raftmq.core.partition.queues.offset_set import members
+from raftmq.core.partition.queues.offset_set import offsets_in_page
 
 
 def align(group: QueueGroup, op: Align, log_start: Offset, committed: Offset, now: Now) -> Done:
     if op.skip_from <= group.frontier < op.skip_to <= committed:
-        pass_over(group, op.skip_to, (), QueueCounter.ACKED, now)
+        skip_records(group, op.skip_to, (), QueueCounter.ACKED, now)
     _finish(group, op.page, op.finished, now)
     first = max(group.start, log_start)
     reopened = [
@@ -28,7 +28,7 @@ def align(group: QueueGroup, op: Align, log_start: Offset, committed: Offset, no
     unplaced = {reopening.offset for reopening in reopened}
     if unplaced:
         group.index_reopened(unplaced, now)
-    for offset in members(op.page, op.unparked & group.parked.offsets.page(op.page)):
+    for offset in offsets_in_page(op.page, op.unparked & group.parked.offsets.page(op.page)):
         group.parked.remove(offset)
         unplaced.add(offset)
     for letter in op.dead_letters:
@@ -38,17 +38,17 @@ def align(group: QueueGroup, op: Align, log_start: Offset, committed: Offset, no
             continue
         unplaced.discard(letter.offset)
         _park(group, letter, now)
-    redriven = set(members(op.page, op.redriven))
+    redriven = set(offsets_in_page(op.page, op.redriven))
     for offset in sorted(unplaced):
         _admit(group, offset, now, is_redriven=offset in redriven)
     return DONE
 
 
 def _finish(group: QueueGroup, page: int, bits: int, now: Now) -> None:
-    for offset in members(page, bits & group.parked.offsets.page(page)):
+    for offset in offsets_in_page(page, bits & group.parked.offsets.page(page)):
         group.close_parked(offset, QueueCounter.ACKED)
     if idle := bits & (group.dispatch.ready.page(page) | group.waiting.page(page) | group.delayed.page(page)):
-        group.close_all_idle(list(members(page, idle)), QueueCounter.ACKED, now)
+        group.close_all_idle(list(offsets_in_page(page, idle)), QueueCounter.ACKED, now)
 
 
 def _reopen(group: QueueGroup, record: Reopened) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from raftmq.core.partition.queues.offset_set import WIDTH as PAGE
-from raftmq.core.partition.queues.offset_set import members
+from raftmq.core.partition.queues.offset_set import offsets_in_page
 from raftmq.core.partition.queues.record_state import WIDTH, Column
 
 _PARTS = PAGE // WIDTH
@@ -38,5 +38,5 @@ class SizeTotals:
         for part in range(_PARTS) if changed else ():
             mask = _PART_MASK << part * WIDTH
             if changed & mask:
-                parts[part] = sum(map(self._sizes.__getitem__, members(page, bits & mask)))
+                parts[part] = sum(map(self._sizes.__getitem__, offsets_in_page(page, bits & mask)))
         return parts

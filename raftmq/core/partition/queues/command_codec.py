@@ -275,7 +275,7 @@ def _reserve(group: QueueId, message: queues_pb2.QueueReserve) -> QueueOp:
     )  # fmt: skip
 
 
-def _routed(group: QueueId, message: queues_pb2.QueueRouted) -> QueueOp:
+def _decode_routed(group: QueueId, message: queues_pb2.QueueRouted) -> QueueOp:
     offsets = tuple(message.offsets)
     ticks = tuple(message.parked_ticks)
     _require(
@@ -301,7 +301,7 @@ def _check_offsets(offsets: list[int], page: int, allowed: int) -> None:
     )
 
 
-def _align(group: QueueId, message: queues_pb2.QueueAlign) -> QueueOp:
+def _decode_align(group: QueueId, message: queues_pb2.QueueAlign) -> QueueOp:
     bitmaps = (message.finished, message.unparked, message.redriven)
     _require(max(map(len, bitmaps)) <= WIDTH // 8, "a bitmap that is longer than a page")
     finished, unparked, redriven = (int.from_bytes(bits, "little") for bits in bitmaps)
@@ -334,8 +334,8 @@ _READERS: dict[str, Callable[[QueueId, Any], QueueOp]] = {
     "seek": lambda group, message: Seek(group, Offset(message.offset), message.forgets_ids),
     "resume": lambda group, _: Resume(group),
     "redrive": lambda group, message: Redrive(group, tuple(message.offsets)),
-    "routed": _routed,
-    "align": _align,
+    "routed": _decode_routed,
+    "align": _decode_align,
     "cancel": lambda group, message: Cancel(group, Offset(message.offset)),
     "drop": lambda group, message: Drop(group, Offset(message.below), tuple(message.offsets)),
     "sweep": lambda group, message: Sweep(

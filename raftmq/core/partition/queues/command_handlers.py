@@ -37,11 +37,13 @@ _INDEXED_BY = attrgetter("ordering", "is_fair", "early_key_retries")
 
 def needs_reindex(group: QueueGroup, op: commands.Configure) -> bool:
     """Return whether the op changes which records are ready, so that the group's indexes must be rebuilt after it."""
-    return op.settings.age > group.settings.age and _INDEXED_BY(op.settings) != _INDEXED_BY(group.settings)
+    return op.settings.version_key > group.settings.version_key and _INDEXED_BY(op.settings) != _INDEXED_BY(
+        group.settings
+    )
 
 
 def configure(group: QueueGroup, op: commands.Configure) -> Done | Rejected:
-    if op.settings.age <= group.settings.age:
+    if op.settings.version_key <= group.settings.version_key:
         return Rejected(RejectReason.STALE)
     group.settings = op.settings
     group.processed.trim(op.settings.processed_keys_max)
@@ -52,7 +54,7 @@ def enqueue(group: QueueGroup, op: commands.Enqueue, committed: Offset, now: Now
     if op.first != group.frontier or op.next > committed:
         return Rejected(RejectReason.STALE)
     if op.is_gap:
-        pass_over(group, op.next, (), QueueCounter.HIDDEN, now)
+        skip_records(group, op.next, (), QueueCounter.HIDDEN, now)
         return DONE
     group.frontier = op.next
     group.open.add_range(op.first, op.next)
@@ -87,9 +89,9 @@ def grant(group: QueueGroup, op: commands.Grant, now: Now) -> commands.Granted:
     count = min(op.max, group.grantable(now.log_tick, run_max))
     if count == 0:
         return _EMPTY
-    offsets = _take(group, count) if run_max == 1 else _take_runs(group, count, run_max, now)
+    offsets = _take(group, count) if run_max == 1 else _take_key_runs(group, count, run_max, now)
     if group.expiries.late is not None:
-        offsets = _in_time(group, offsets, now)
+        offsets = _drop_expired(group, offsets, now)
     if settings.dead_letter_on_receive and settings.deliveries_max and group.records.deliveries.pages:
         offsets = _within_limit(group, offsets, now)
     if not offsets:
@@ -123,7 +125,7 @@ def describe_grant(group: QueueGroup, lease_id: LeaseId, lease: Lease, offsets: 
     return commands.Granted(lease_id, lease.deadline, offsets, again, lease.granted_ms, first_ms)
 
 
-def _take_runs(group: QueueGroup, count: int, run_max: int, now: Now) -> array[int]:
+def _take_key_runs(group: QueueGroup, count: int, run_max: int, now: Now) -> array[int]:
     """Take up to `count` records to deliver from a group that is ordered by key. Each ready record is followed by the
     next deliverable records of its key, up to `run_max` records per key.
     """
@@ -160,7 +162,7 @@ def _take(group: QueueGroup, count: int, before: int = 0) -> array[int]:
     return taken
 
 
-def _in_time(group: QueueGroup, offsets: array[int], now: Now) -> array[int]:
+def _drop_expired(group: QueueGroup, offsets: array[int], now: Now) -> array[int]:
     """Remove the records that are past their expiry time from `offsets`, which are about to be delivered. They are
     discarded or dead-lettered, and the rest is returned.
 
@@ -168,7 +170,7 @@ def _in_time(group: QueueGroup, offsets: array[int], now: Now) -> array[int]:
     """
     late = [offset for offset in offsets if 0 < group.records.expires[offset] <= now.wall_ms]
     for offset in late:
-        group.lose(offset, QueueCounter.EXPIRED, now)
+        group.discard_undelivered(offset, QueueCounter.EXPIRED, now)
     gone = set(late)
     return array("Q", [offset for offset in offsets if offset not in gone]) if late else offsets
 
@@ -185,18 +187,18 @@ def _within_limit(group: QueueGroup, offsets: array[int], now: Now) -> array[int
 
 
 def settle(group: QueueGroup, op: commands.Settle, now: Now) -> commands.Settled:
-    lease = group.leases.named(op.lease, op.secret, now.log_tick)
+    lease = group.leases.find_live(op.lease, op.secret, now.log_tick)
     if lease is not None and op.kind is SettleKind.ACK and not op.processed_keys and not group.is_ordered:
         offsets = array("Q", sorted(op.offsets))
         if mask := lease.outstanding_mask(offsets):
             group.leases.settle(op.lease, lease, mask, SettleKind.ACK)
             group.close_many(offsets, QueueCounter.ACKED)
-            group.breaker.succeeded()
+            group.breaker.note_success()
             return commands.Settled((Status.OK,) * len(offsets))
     statuses: list[Status] = []
     for offset, key in zip(op.offsets, op.processed_keys or (b"",) * len(op.offsets), strict=True):
         if offset in group.leases.moved.get(op.lease, ()):
-            own_id, holding_lease = group.leases.holding(op.lease, op.secret, offset, now.log_tick)
+            own_id, holding_lease = group.leases.find_holder(op.lease, op.secret, offset, now.log_tick)
             status = holding_lease and _settle_one(group, holding_lease, replace(op, lease=own_id), offset, key, now)
         else:
             status = lease and _settle_one(group, lease, op, offset, key, now)
@@ -216,27 +218,27 @@ def _ack_late(group: QueueGroup, op: commands.Settle, offset: int, key: bytes, n
         return Status.LEASE_EXPIRED
     if offset not in group.open:
         return Status.DUPLICATE
-    if not group.records.deliveries[offset] or _overtakes(group, offset):
+    if not group.records.deliveries[offset] or _would_overtake(group, offset):
         return Status.LEASE_EXPIRED
     if offset in group.parked.offsets:
         group.close_parked(offset, QueueCounter.ACKED)
     elif not group.close_idle(offset, QueueCounter.ACKED, now):
         return Status.LEASE_EXPIRED
-    return _acked(group, offset, key, now)
+    return _on_acknowledged(group, offset, key, now)
 
 
-def _overtakes(group: QueueGroup, offset: int) -> bool:
+def _would_overtake(group: QueueGroup, offset: int) -> bool:
     """Return whether an earlier record of the same key is unfinished, so that a late ack would break key order."""
     key = group.records.keys[offset] if group.is_ordered and group.settings.rules >= TIMED_RULES else 0
     head = group.keys.head(key) if key else None
     return head is not None and head < offset
 
 
-def _acked(group: QueueGroup, offset: int, key: bytes, now: Now) -> Status:
+def _on_acknowledged(group: QueueGroup, offset: int, key: bytes, now: Now) -> Status:
     """Handle an acknowledged record: reset the circuit breaker, and remember the record's idempotency key, if any.
     Return ALREADY_PROCESSED if that key was seen before.
     """
-    group.breaker.succeeded()
+    group.breaker.note_success()
     if key and not group.processed.remember(key, group.settings.processed_keys_max, offset, now.wall_ms):
         return Status.ALREADY_PROCESSED
     return Status.OK
@@ -253,13 +255,13 @@ def _settle_one(group: QueueGroup, lease: Lease, op: commands.Settle, offset: in
     match op.kind:
         case SettleKind.ACK:
             group.close(offset, QueueCounter.ACKED, now)
-            return _acked(group, offset, key, now)
+            return _on_acknowledged(group, offset, key, now)
         case SettleKind.RELEASE:
             group.counters[QueueCounter.RELEASED] += 1
             if not op.undelivered:
                 group.count_delivery(offset, lease)
-                return _come_back(group, offset, "", now)
-            group.give_back(offset, now)
+                return _requeue_or_dead_letter(group, offset, "", now)
+            group.requeue(offset, now)
         case SettleKind.RETRY:
             group.counters[QueueCounter.RETRIED] += 1
             group.count_delivery(offset, lease)
@@ -279,10 +281,10 @@ def reserve(group: QueueGroup, op: commands.Reserve, now: Now) -> commands.Settl
     or aborts.
     """
     if op.lease not in group.leases.moved:
-        return _reserve(group, op, group.leases.named(op.lease, op.secret, now.log_tick))
+        return _reserve(group, op, group.leases.find_live(op.lease, op.secret, now.log_tick))
     statuses: list[Status] = []
     for offset in op.offsets:
-        lease_id, lease = group.leases.holding(op.lease, op.secret, offset, now.log_tick)
+        lease_id, lease = group.leases.find_holder(op.lease, op.secret, offset, now.log_tick)
         statuses += _reserve(group, replace(op, lease=lease_id, offsets=(offset,)), lease).statuses
     return commands.Settled(tuple(statuses))
 
@@ -302,7 +304,7 @@ def _reserve(group: QueueGroup, op: commands.Reserve, lease: Lease | None) -> co
         elif position is not None and (taken >> position & 1 or lease.is_settled(position, RESERVED)):
             # If the record was reserved in a transaction that aborted, another worker may have leased it since.
             reserved_offsets = reserved_offsets or {
-                at for other in group.leases.reserved(op.producer_id) for at in other.offsets
+                at for other in group.leases.reserved_by(op.producer_id) for at in other.offsets
             }
             status = Status.DUPLICATE if taken >> position & 1 or offset in reserved_offsets else status
         statuses.append(status)
@@ -311,7 +313,7 @@ def _reserve(group: QueueGroup, op: commands.Reserve, lease: Lease | None) -> co
         reserved = array("Q", [offset for at, offset in enumerate(lease.offsets) if taken >> at & 1])
         lease_id = group.next_lease
         group.next_lease = LeaseId(group.next_lease + 1)
-        group.leases.add(lease_id, lease.part(0, reserved, op.producer_id))
+        group.leases.add(lease_id, lease.split_off(0, reserved, op.producer_id))
     return commands.Settled(tuple(statuses))
 
 
@@ -332,9 +334,9 @@ def end_transaction(group: QueueGroup, producer_id: ProducerId, now: Now, *, com
             else:
                 group.counters[QueueCounter.RELEASED] += 1
                 group.count_delivery(offset, lease)
-                _come_back(group, offset, "", now)
+                _requeue_or_dead_letter(group, offset, "", now)
     if commit and leases:
-        group.breaker.succeeded()
+        group.breaker.note_success()
     return bool(leases)
 
 
@@ -344,23 +346,23 @@ def _fail(group: QueueGroup, offset: int, reason: str, error: str, delay_ms: int
     records = group.records
     failures = records.failures[offset] + 1
     records.set(records.failures, offset, failures)
-    if group.breaker.failed(settings.breaker_failures, now.log_tick, settings.breaker_pause_ms):
+    if group.breaker.note_failure(settings.breaker_failures, now.log_tick, settings.breaker_pause_ms):
         group.counters[QueueCounter.BREAKER_OPENED] += 1
     if settings.attempts_max and failures >= settings.attempts_max:
         return _end(group, offset, reason, error, now)
     delay = settings.backoff_ms(failures, salt) if delay_ms is None else delay_ms
     records.set(records.first_due, offset, group.scheduled_ms(offset))
     records.set(records.due, offset, 2 * (now.log_tick + delay) + 1 if delay else 0)
-    return _come_back(group, offset, error, now)
+    return _requeue_or_dead_letter(group, offset, error, now)
 
 
-def _come_back(group: QueueGroup, offset: int, error: str, now: Now) -> Status:
+def _requeue_or_dead_letter(group: QueueGroup, offset: int, error: str, now: Now) -> Status:
     """Requeue a record after an unacknowledged delivery, or dead-letter or drop it at the delivery limit. The caller
     must already have counted that delivery.
     """
     if group.is_exhausted(offset) and not group.settings.dead_letter_on_receive:
         return _end(group, offset, TOO_MANY_DELIVERIES, error, now)
-    group.give_back(offset, now)
+    group.requeue(offset, now)
     return Status.OK
 
 
@@ -390,7 +392,7 @@ def expire(group: QueueGroup, now: Now, most: int) -> int:
             if group.settings.expiry_is_failure:
                 _fail(group, offset, LEASE_EXPIRED, f"the lease of worker {lease.worker!r} ran out", 0, 0, now)
             else:
-                _come_back(group, offset, "", now)
+                _requeue_or_dead_letter(group, offset, "", now)
     return count
 
 
@@ -419,7 +421,7 @@ def _requeue_together(group: QueueGroup, lease: Lease, offsets: list[int]) -> bo
 
 
 def extend(group: QueueGroup, op: commands.Extend, now: Now) -> commands.Extended | Rejected:
-    lease = group.leases.named(op.lease, op.secret, now.log_tick)
+    lease = group.leases.find_live(op.lease, op.secret, now.log_tick)
     if lease is None or not lease.outstanding:
         return Rejected(RejectReason.LEASE_EXPIRED)
     deadline = max(lease.deadline, now.log_tick + op.lease_ms)
@@ -428,7 +430,7 @@ def extend(group: QueueGroup, op: commands.Extend, now: Now) -> commands.Extende
     return commands.Extended(deadline)
 
 
-def retime(group: QueueGroup, op: commands.Retime, now: Now) -> commands.Retimed:
+def change_lease_deadline(group: QueueGroup, op: commands.Retime, now: Now) -> commands.Retimed:
     """Change the lease deadline of individual records, splitting each off into a lease of its own. If the deadline has
     already passed, that lease expires with the next log entry.
     """
@@ -436,7 +438,7 @@ def retime(group: QueueGroup, op: commands.Retime, now: Now) -> commands.Retimed
     deadline = now.log_tick + op.lease_ms
     statuses = dict[int, Status]()
     for offset in dict.fromkeys(op.offsets):
-        lease_id, lease = leases.holding(op.lease, op.secret, offset, now.log_tick)
+        lease_id, lease = leases.find_holder(op.lease, op.secret, offset, now.log_tick)
         mask = 0 if lease is None else lease.outstanding_mask(array("Q", [offset]))
         statuses[offset] = Status.OK if mask else Status.LEASE_EXPIRED
         if lease is None or not mask:
@@ -444,7 +446,7 @@ def retime(group: QueueGroup, op: commands.Retime, now: Now) -> commands.Retimed
         if len(lease.offsets) == 1:
             leases.extend(lease_id, lease, deadline)
             continue
-        split_lease = lease.part(deadline, array("Q", [offset]))
+        split_lease = lease.split_off(deadline, array("Q", [offset]))
         split_lease.origin = lease_id
         leases.settle(lease_id, lease, mask, None)
         leases.add(group.next_lease, split_lease)
@@ -476,7 +478,7 @@ def redrive(group: QueueGroup, op: commands.Redrive, now: Now) -> commands.Redri
     return commands.Redriven(tuple(driven), tuple(not_parked), tuple(looping))
 
 
-def routed(group: QueueGroup, op: commands.Routed) -> Done:
+def mark_routed(group: QueueGroup, op: commands.Routed) -> Done:
     for offset, tick in zip_longest(op.offsets, op.parked_ticks):
         parked_at = group.parked.tick(offset)
         if parked_at is None or tick not in (None, parked_at):
@@ -506,12 +508,12 @@ def drop(group: QueueGroup, op: commands.Drop, now: Now) -> commands.Overflowed:
     """
     idle = {offset for offset in op.offsets if group.is_idle(offset) and not group.has_its_time(offset, now)}
     idle.update(idle_below(group, op.below, now))
-    return commands.Overflowed(pass_over(group, 0, sorted(idle), QueueCounter.OVERFLOWED, now))
+    return commands.Overflowed(skip_records(group, 0, sorted(idle), QueueCounter.OVERFLOWED, now))
 
 
-def swept_max(group: QueueGroup, cause: Cause) -> int:
+def sweep_limit(group: QueueGroup, cause: Cause) -> int:
     """Return the maximum number of enqueued records that one Sweep command (expiry, overflow or purge) removes."""
-    return SWEPT_TO_PARK_MAX if group.parks(QueueCounter[cause.name]) else SWEPT_MAX
+    return SWEPT_TO_PARK_MAX if group.uses_dead_letters(QueueCounter[cause.name]) else SWEPT_MAX
 
 
 def sweep(group: QueueGroup, op: commands.Sweep, committed: Offset, now: Now) -> commands.Swept:
@@ -519,14 +521,14 @@ def sweep(group: QueueGroup, op: commands.Sweep, committed: Offset, now: Now) ->
     dead-lettered stay.
     """
     how = QueueCounter[op.cause.name]
-    most = swept_max(group, op.cause)
+    most = sweep_limit(group, op.cause)
     below = min(op.below, committed)
     if op.cause is Cause.OVERFLOWED:
-        idle = excess(group, below, op.keep, op.keep_bytes, most + 1)
-        return commands.Swept(pass_over(group, 0, idle[:most], how, now), len(idle) <= most)
+        idle = excess_offsets(group, below, op.keep, op.keep_bytes, most + 1)
+        return commands.Swept(skip_records(group, 0, idle[:most], how, now), len(idle) <= most)
     if sweeps_only_known(group, op.cause):
         below = Offset(min(below, group.frontier))
-    idle = list(islice(group.idle(group.expired_below if op.cause is Cause.EXPIRED else 0, below), most + 1))
+    idle = list(islice(group.idle_offsets(group.expired_below if op.cause is Cause.EXPIRED else 0, below), most + 1))
     is_done = len(idle) <= most
     reached = below if is_done else idle.pop()
     if op.cause is Cause.EXPIRED:
@@ -534,10 +536,12 @@ def sweep(group: QueueGroup, op: commands.Sweep, committed: Offset, now: Now) ->
         if group.records.redrives.pages:
             idle = [offset for offset in idle if not group.records.redrives[offset]]
         if group.settings.rules >= DUE_RULES:
-            count = pass_over(group, reached, [offset for offset in idle if not group.defer_expiry(offset)], how, now)
-            count += group.aging.pass_time(op.due_by_ms, most - count, lambda at: group.close_idle(at, how, now))
+            count = skip_records(
+                group, reached, [offset for offset in idle if not group.defer_expiry(offset)], how, now
+            )
+            count += group.aging.fire_due(op.due_by_ms, most - count, lambda at: group.close_idle(at, how, now))
             return commands.Swept(count, is_done and group.aging.late is None)
-    return commands.Swept(pass_over(group, reached, idle, how, now), is_done)
+    return commands.Swept(skip_records(group, reached, idle, how, now), is_done)
 
 
 def sweeps_only_known(group: QueueGroup, cause: Cause) -> bool:
@@ -547,10 +551,12 @@ def sweeps_only_known(group: QueueGroup, cause: Cause) -> bool:
     An unseen offset cannot be parked, because it may hold no message, and it cannot expire, because it may be
     scheduled.
     """
-    return group.parks(QueueCounter[cause.name]) or (cause is Cause.EXPIRED and group.settings.rules >= DUE_RULES)
+    return group.uses_dead_letters(QueueCounter[cause.name]) or (
+        cause is Cause.EXPIRED and group.settings.rules >= DUE_RULES
+    )
 
 
-def excess(group: QueueGroup, below: int, keep: int, keep_bytes: int, most: int) -> list[int]:
+def excess_offsets(group: QueueGroup, below: int, keep: int, keep_bytes: int, most: int) -> list[int]:
     """Return the offsets of up to `most` of the oldest records before `below` that exceed the backlog limit. Only
     records that are ready, or waiting behind an earlier record of their key, count.
 
@@ -559,7 +565,7 @@ def excess(group: QueueGroup, below: int, keep: int, keep_bytes: int, most: int)
     count = sum(len(place) - place.count_from(below) for place in (group.dispatch.ready, group.waiting)) - keep
     size = group.value_bytes(below) - keep_bytes if keep_bytes else 0
     excess_offsets: list[int] = []
-    for offset in islice(group.idle(0, below, delayed=False), most):
+    for offset in islice(group.idle_offsets(0, below, delayed=False), most):
         if len(excess_offsets) >= count and size <= 0:
             break
         excess_offsets.append(offset)
@@ -572,8 +578,10 @@ def skip(group: QueueGroup, below: int, now: Now) -> int:
     Records that are in flight, delayed, dead-lettered or copied outside the log stay.
     """
     if skips_in_bulk(group):
-        return group.close_ready(below, QueueCounter.SKIPPED) + pass_over(group, below, (), QueueCounter.SKIPPED, now)
-    return pass_over(group, below, list(skipped(group, below, now)), QueueCounter.SKIPPED, now)
+        return group.close_ready(below, QueueCounter.SKIPPED) + skip_records(
+            group, below, (), QueueCounter.SKIPPED, now
+        )
+    return skip_records(group, below, list(offsets_to_skip(group, below, now)), QueueCounter.SKIPPED, now)
 
 
 def skips_in_bulk(group: QueueGroup) -> bool:
@@ -581,7 +589,7 @@ def skips_in_bulk(group: QueueGroup) -> bool:
     return not group.is_ordered and not group.dispatch.has_lanes
 
 
-def skipped(group: QueueGroup, below: int, now: Now) -> Iterator[int]:
+def offsets_to_skip(group: QueueGroup, below: int, now: Now) -> Iterator[int]:
     """Iterate in ascending order over the enqueued offsets that `skip` would drop."""
     idle = merge(*(offsets.without(group.held.offsets) for offsets in (group.dispatch.ready, group.waiting)))
     candidates = takewhile(below.__gt__, idle)
@@ -592,7 +600,7 @@ def skipped(group: QueueGroup, below: int, now: Now) -> Iterator[int]:
     )
 
 
-def pass_over(group: QueueGroup, below: int, idle: Sequence[int], how: QueueCounter, now: Now) -> int:
+def skip_records(group: QueueGroup, below: int, idle: Sequence[int], how: QueueCounter, now: Now) -> int:
     """Remove records from the queue group without delivering them, and return how many. These are the ascending offsets
     in `idle`, and all offsets before `below` that the group has not read from the log yet.
     """

@@ -378,7 +378,7 @@ QueueOp = (
 )
 
 
-def bytes_at_most(op: QueueOp) -> int:
+def max_encoded_size(op: QueueOp) -> int:
     """Return an upper bound on the encoded size of a queue operation in a log entry, without encoding it."""
     match op:
         case Settle():

@@ -16,7 +16,7 @@ from raftmq.common.ids import WallMs
 from raftmq.common.protobuf_conversion import from_message
 from raftmq.core.partition.queues.leases import to_bytes
 from raftmq.core.partition.queues.offset_set import WIDTH as PAGE
-from raftmq.core.partition.queues.offset_set import OffsetSet, members
+from raftmq.core.partition.queues.offset_set import OffsetSet, offsets_in_page
 from raftmq.core.partition.queues.record_state import SHIFT, WIDTH, page_bits
 from raftmq.internal.v1 import queues_pb2
 
@@ -69,7 +69,7 @@ class _DecodedPage:
         ).SerializeToString()
 
 
-class Parked:
+class DeadLetterStore:
     """The dead letters of a queue group.
 
     Invariant: every page with a dead letter is in `_encoded`, in `_decoded`, or has the same content in both.
@@ -124,7 +124,7 @@ class Parked:
         self.routed.add(offset)
         return True
 
-    def unrouted(self, first: int, most: int, without: OffsetSet | None = None) -> list[int]:
+    def unrouted_offsets(self, first: int, most: int, without: OffsetSet | None = None) -> list[int]:
         """Return up to `most` dead letters that are not copied to the dead-letter topic yet, ascending from an offset.
 
         Offsets in `without` are skipped.
@@ -133,7 +133,7 @@ class Parked:
         for page in self.offsets.pages():
             before = max(0, first - page * PAGE)
             bits = self.offsets.page(page) & ~self.routed.page(page) & ~(without.page(page) if without else 0)
-            offsets += islice(members(page, bits >> before << before), most - len(offsets))
+            offsets += islice(offsets_in_page(page, bits >> before << before), most - len(offsets))
             if len(offsets) == most:
                 break
         return offsets
@@ -170,7 +170,7 @@ class Parked:
         """Return the row of a page, or None if it has no dead letter."""
         if number not in self._encoded and number in self._decoded:
             parked, routed = (offsets.part(number << SHIFT, WIDTH) for offsets in (self.offsets, self.routed))
-            self._keep(number, self._decoded[number].encode(parked, routed))
+            self._cache_encoded(number, self._decoded[number].encode(parked, routed))
         return self._encoded.get(number)
 
     def load_page(self, number: int, value: bytes) -> None:
@@ -184,7 +184,7 @@ class Parked:
             raise ValueError(f"stored page {number} of a queue group's dead letters is inconsistent")
         self.offsets.add_part(number << SHIFT, parked)
         self.routed.add_part(number << SHIFT, routed)
-        self._keep(number, value)
+        self._cache_encoded(number, value)
 
     def replace_rows(self, first: int, below: int, offsets: list[int]) -> None:
         """Store the dead letters in [first, below), which are `offsets`, in pages from now on."""
@@ -193,7 +193,7 @@ class Parked:
 
     # -- within ----------------------------------------------------------------------------------------------------
 
-    def _keep(self, number: int, value: bytes) -> None:
+    def _cache_encoded(self, number: int, value: bytes) -> None:
         self._encoded[number] = value
         self._encoded_bytes += len(value)
 

@@ -43,18 +43,18 @@ class Line:
     created with at least two offsets.
     """
 
-    __slots__ = ("_entries", "_first", "_gone")
+    __slots__ = ("_entries", "_first", "_removed_count")
 
     def __init__(self, *offsets: int) -> None:
         self._entries = array("Q", [2 * offset for offset in sorted(offsets)])
         """Each entry is twice an offset, plus one if the offset was removed, so that it keeps its slot."""
         self._first = 0
         """The position of the lowest offset. Earlier slots are unused."""
-        self._gone = 0
+        self._removed_count = 0
         """The number of removed offsets after that position."""
 
     def __len__(self) -> int:
-        return len(self._entries) - self._first - self._gone
+        return len(self._entries) - self._first - self._removed_count
 
     @property
     def lowest(self) -> int:
@@ -73,7 +73,7 @@ class Line:
         at = bisect_left(entries, entry, self._first)
         if entries[at] == entry + 1:
             entries[at] = entry
-            self._gone -= 1
+            self._removed_count -= 1
             return
         # A requeued offset is usually near the front, so shift the entries before it, not those after it.
         if not self._first:
@@ -90,21 +90,21 @@ class Line:
         first = self._first
         if entries[first] == 2 * offset:
             first += 1
-            while self._gone and entries[first] & 1:
+            while self._removed_count and entries[first] & 1:
                 first += 1
-                self._gone -= 1
+                self._removed_count -= 1
             self._first = first
         else:
             at = bisect_left(entries, 2 * offset, first, len(entries) - 1)
             assert entries[at] == 2 * offset, f"offset {offset} is not in its line"
             entries[at] += 1
-            self._gone += 1
-        gone = first + self._gone
+            self._removed_count += 1
+        gone = first + self._removed_count
         left = len(entries) - gone
         if COMPACT <= gone >= left:
             rest = entries[first:]
-            self._entries = array("Q", [entry for entry in rest if not entry & 1]) if self._gone else rest
-            self._first = self._gone = 0
+            self._entries = array("Q", [entry for entry in rest if not entry & 1]) if self._removed_count else rest
+            self._first = self._removed_count = 0
         return left > 0
 
 
@@ -182,7 +182,7 @@ class KeyQueues(OffsetsByHash):
     def lease(self, key: int) -> None:
         self.leased[key] = self.leased.get(key, 0) + 1
 
-    def give_back(self, key: int) -> None:
+    def release_key(self, key: int) -> None:
         """Decrement the key's count of records in flight, after one was acknowledged or rejected, or its
         lease ended.
         """
@@ -231,7 +231,7 @@ class _Lanes(OffsetsByHash):
                 return lane, offset
             at = at + 1 if at < len(self._order) else 1
 
-    def upcoming(self, cursor: int) -> Iterator[tuple[int, int]]:
+    def peek_upcoming(self, cursor: int) -> Iterator[tuple[int, int]]:
         """Yield what repeated calls of `take` would return."""
         order = self._order
         at = bisect_right(self._order, cursor)
@@ -310,12 +310,12 @@ class Dispatch:
             taken.extend(self.ready.take_lowest(most - len(taken)))
         return taken
 
-    def upcoming(self) -> Iterator[int]:
+    def peek_upcoming(self) -> Iterator[int]:
         """Yield the ready records in the order of `take`, without removing them."""
         cursor = self.cursor
         seen = set[int]()
         for priority in sorted(self._lanes, reverse=True):
-            for lane, offset in self._lanes[priority].upcoming(cursor):
+            for lane, offset in self._lanes[priority].peek_upcoming(cursor):
                 cursor = lane
                 seen.add(offset)
                 yield offset
@@ -343,7 +343,7 @@ class Schedule:
         self, holds: Callable[[int, int], bool], timers: Callable[[int], Iterable[Moment]] | None = None
     ) -> None:
         self.late: Moment | None = None
-        """The first timer that was due but did not fire in the last `pass_time`, or None if there was none."""
+        """The first timer that was due but did not fire in the last `fire_due`, or None if there was none."""
         self._holds = holds
         self._timers = timers
         self._unread: set[int] = set()
@@ -361,7 +361,7 @@ class Schedule:
 
     def add(self, time: int, offset: int) -> None:
         number = offset >> SHIFT
-        packed = _packed(time, offset)
+        packed = _pack_moment(time, offset)
         page = self._pages.get(number)
         if page is None:
             page = self._pages[number] = [packed]
@@ -383,7 +383,7 @@ class Schedule:
         while self._first:
             moment = self._first[0]
             page = self._pages.get(moment.offset >> SHIFT)
-            if page and page[0] == _packed(*moment):
+            if page and page[0] == _pack_moment(*moment):
                 if self._holds(moment.offset, moment.time):
                     return moment
                 self._pop()
@@ -393,13 +393,13 @@ class Schedule:
 
     def next_time(self) -> int | None:
         """Return when the next timer is due, or None if there is no timer. The time is in the past if an earlier
-        ``pass_time`` call reached its limit and left due timers unfired.
+        ``fire_due`` call reached its limit and left due timers unfired.
         """
         if self.late is not None:
             return self.late.time
         return moment.time if self._first and (moment := self.next()) is not None else None
 
-    def pass_time(self, now: int, most: int, happens: Callable[[int], object]) -> int:
+    def fire_due(self, now: int, most: int, happens: Callable[[int], object]) -> int:
         """Fire up to `most` due timers by calling ``happens`` with each offset, and return how many fired."""
         count = 0
         while (moment := self.next()) is not None and moment.time <= now:
@@ -422,7 +422,7 @@ class Schedule:
         if number in self._unread:
             assert self._timers is not None
             self._unread.remove(number)
-            self._pages[number] = sorted({_packed(*timer) for timer in self._timers(number)} - {popped})
+            self._pages[number] = sorted({_pack_moment(*timer) for timer in self._timers(number)} - {popped})
         if self._pages[number]:
             self._note_first(number)
         else:
@@ -432,14 +432,14 @@ class Schedule:
         """Update the timer heap after the earliest timer changed in the fixed-size range of offsets with this
         `number`.
         """
-        heappush(self._first, _unpacked(number, self._pages[number][0]))
+        heappush(self._first, _unpack_moment(number, self._pages[number][0]))
         if len(self._first) > 2 * len(self._pages) + WIDTH:
-            self._first = sorted(_unpacked(number, page[0]) for number, page in self._pages.items())
+            self._first = sorted(_unpack_moment(number, page[0]) for number, page in self._pages.items())
 
 
-def _packed(time: int, offset: int) -> int:
+def _pack_moment(time: int, offset: int) -> int:
     return time << SHIFT | offset & WIDTH - 1
 
 
-def _unpacked(page: int, packed: int) -> Moment:
+def _unpack_moment(page: int, packed: int) -> Moment:
     return Moment(packed >> SHIFT, page << SHIFT | packed & WIDTH - 1)

@@ -26,12 +26,12 @@ from weakref import proxy
 from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.ids import LeaseId
 from raftmq.core.partition.queues.backlog_bytes import SizeTotals
-from raftmq.core.partition.queues.dead_letters import Parked, ParkedRecord
+from raftmq.core.partition.queues.dead_letters import DeadLetterStore, ParkedRecord
 from raftmq.core.partition.queues.delivery_index import Dispatch, KeyQueues, Moment, Schedule
 from raftmq.core.partition.queues.held_records import HeldRecords
 from raftmq.core.partition.queues.leases import Breaker, Lease, Leases, Rate, TokenBucket
 from raftmq.core.partition.queues.offset_set import WIDTH as PAGE
-from raftmq.core.partition.queues.offset_set import OffsetSet, StoredOffsetSet, members
+from raftmq.core.partition.queues.offset_set import OffsetSet, StoredOffsetSet, offsets_in_page
 from raftmq.core.partition.queues.record_state import SHIFT, WIDTH, ProcessedKeys, Records
 from raftmq.core.partition.queues.settings import DUE_RULES, Ordering, QueueSettings
 
@@ -134,7 +134,7 @@ class QueueGroup:
         self.open = StoredOffsetSet()
         self.records = Records()
         self.leases = Leases()
-        self.parked = Parked()
+        self.parked = DeadLetterStore()
         self.processed = ProcessedKeys()
         self.held = held
         self._totals = SizeTotals(self.records.sizes)
@@ -235,7 +235,7 @@ class QueueGroup:
         key = self._key(offset)
         return bool(key and self.waiting) and next(self.keys.behind_head(key), None) is not None
 
-    def idle(self, first: int, below: int, *, delayed: bool = True) -> Iterator[int]:
+    def idle_offsets(self, first: int, below: int, *, delayed: bool = True) -> Iterator[int]:
         """Iterate in ascending order over the offsets in [first, below) that are ready for delivery or wait behind an
         earlier record of their key. Delayed records are included if `delayed` is set.
         """
@@ -283,7 +283,7 @@ class QueueGroup:
 
         return self._totals.total((page, backlog(page)) for page in self.open.pages())
 
-    def parks(self, how: QueueCounter) -> bool:
+    def uses_dead_letters(self, how: QueueCounter) -> bool:
         """Return whether the queue group dead-letters records instead of discarding them when they expire or overflow.
         `how` says which of the two happened.
         """
@@ -299,7 +299,7 @@ class QueueGroup:
         """
         for page in self.open.pages():
             others = self.dispatch.ready.page(page) | self.waiting.page(page) | self.held.offsets.page(page)
-            yield from members(page, self.open.page(page) & ~others)
+            yield from offsets_in_page(page, self.open.page(page) & ~others)
 
     def has_come(self, offset: int, now: Now) -> bool:
         """Return whether the record is due for delivery."""
@@ -326,7 +326,7 @@ class QueueGroup:
             if first >= below:
                 return
             if waiting := self.waiting.part(first, WIDTH):
-                page = self.records.due.stored(number)
+                page = self.records.due.stored_page(number)
                 timed = [at for at, due in enumerate(page, first) if due and waiting >> at - first & 1 and at < below]
                 yield from (at for at in timed if self.has_its_time(at, now))
 
@@ -337,9 +337,9 @@ class QueueGroup:
         settings = self.settings
         count = self.ready * run_max
         if count and settings.drain_per_s:
-            count = min(count, self.drain.allowed(self.rate, log_tick))
+            count = min(count, self.drain.available_tokens(self.rate, log_tick))
         if count and settings.breaker_failures:
-            count = self.breaker.allowed(log_tick, self.leases.outstanding, count)
+            count = self.breaker.allowed_count(log_tick, self.leases.outstanding, count)
         return count
 
     def grantable_from(self, log_tick: int) -> int | None:
@@ -382,11 +382,11 @@ class QueueGroup:
             self.keys.add(key, offset)
             if head is not None and offset < head and head not in self.waiting and self._withdraw(head):
                 self.waiting.add(head)
-        self._place_idle(offset, key, now)
+        self._schedule_idle(offset, key, now)
 
-    def give_back(self, offset: int, now: Now) -> None:
+    def requeue(self, offset: int, now: Now) -> None:
         """Requeue a record for delivery after its lease has ended."""
-        self._place_idle(offset, self._key(offset), now)
+        self._schedule_idle(offset, self._key(offset), now)
 
     def defer_expiry(self, offset: int) -> bool:
         """Start a scheduled record's time to live at its delivery time instead of its append time. Return False, and do
@@ -405,7 +405,7 @@ class QueueGroup:
     def unlease(self, offset: int) -> None:
         key = self._key(offset)
         if key:
-            self.keys.give_back(key)
+            self.keys.release_key(key)
 
     def count_delivery(self, offset: int, lease: Lease) -> None:
         """Count a delivery under `lease` that ended without an acknowledgement."""
@@ -437,7 +437,7 @@ class QueueGroup:
         """
         if not self._withdraw(offset):
             return False
-        self.lose(offset, how, now)
+        self.discard_undelivered(offset, how, now)
         return True
 
     def take_idle(self, offset: int, now: Now) -> bool:
@@ -459,11 +459,11 @@ class QueueGroup:
             self.expiries.forget(page)
             self._index_expiries(page, now)
 
-    def lose(self, offset: int, how: QueueCounter, now: Now) -> None:
+    def discard_undelivered(self, offset: int, how: QueueCounter, now: Now) -> None:
         """Discard a record without delivering it, or dead-letter it if the queue group's settings say so for the reason
         `how`. The caller must have removed the record from its previous state.
         """
-        if self.parks(how):
+        if self.uses_dead_letters(how):
             self.counters[how] += 1
             self.park(offset, how.name, "", now)
         else:
@@ -477,9 +477,9 @@ class QueueGroup:
         for place in (self.waiting, self.delayed):
             if place:
                 place.discard_sorted(offsets)
-        if self.parks(how):
+        if self.uses_dead_letters(how):
             for offset in offsets:
-                self.lose(offset, how, now)
+                self.discard_undelivered(offset, how, now)
             return
         keys = dict.fromkeys(
             [key for offset in offsets if (key := self._leave_key_queue(offset))] if self.is_ordered else ()
@@ -531,7 +531,7 @@ class QueueGroup:
             for page in sorted({offset >> SHIFT for offset in offsets}):
                 self._drop_page(page)
 
-    def pass_time(self, now: Now, most: int) -> int:
+    def advance_time(self, now: Now, most: int) -> int:
         """Make delayed records deliverable once they are due, and expire records that are past their expiry time.
         Handle at most `most` records, and return how many were handled.
 
@@ -541,9 +541,9 @@ class QueueGroup:
         def expire(offset: int) -> None:
             self.close_idle(offset, QueueCounter.EXPIRED, now)  # a leased one expires when its lease has ended
 
-        count = self.due_ticks.pass_time(now.log_tick, most, self._ready)
-        count += self.due_walls.pass_time(now.wall_ms, most - count, self._ready)
-        return count + self.expiries.pass_time(now.wall_ms, most - count, expire)
+        count = self.due_ticks.fire_due(now.log_tick, most, self._mark_ready)
+        count += self.due_walls.fire_due(now.wall_ms, most - count, self._mark_ready)
+        return count + self.expiries.fire_due(now.wall_ms, most - count, expire)
 
     def reindex(self, now: Now) -> None:
         """Recompute which records are ready, waiting and delayed."""
@@ -601,7 +601,7 @@ class QueueGroup:
                 self.defer_expiry(offset)
         self._index_expiries(number, now)
         has_keys = self.is_ordered and number in records.keys.pages
-        due = records.due.stored(number)
+        due = records.due.stored_page(number)
         if not (has_keys or due or self.settings.is_fair or number in records.priorities.pages):
             self.dispatch.ready.add_part(first, idle)
         elif not has_keys and due and idle and (lowest := min(due)) >> 1 > now.wall_ms and not reduce(or_, due) & 1:
@@ -617,7 +617,7 @@ class QueueGroup:
                     self.waiting.add(offset)
                     self._promote(key, now)
                 else:
-                    self._offer(offset, now)
+                    self._make_available(offset, now)
 
     def _index_expiries(self, page: int, now: Now) -> None:
         expires = self.records.expires
@@ -635,25 +635,25 @@ class QueueGroup:
     def _key(self, offset: int) -> int:
         return self.records.keys[offset] if self.is_ordered else 0
 
-    def _place_idle(self, offset: int, key: int, now: Now) -> None:
+    def _schedule_idle(self, offset: int, key: int, now: Now) -> None:
         expires = self.records.expires[offset]
         is_too_old = offset < self.expired_below and not self.records.redrives[offset]
         if 0 < expires <= now.wall_ms or (is_too_old and not self.defer_expiry(offset)):
-            self.lose(offset, QueueCounter.EXPIRED, now)
+            self.discard_undelivered(offset, QueueCounter.EXPIRED, now)
         elif key:
             self.waiting.add(offset)
             self._promote(key, now)
         else:
-            self._offer(offset, now)
+            self._make_available(offset, now)
 
     def _promote(self, key: int, now: Now) -> None:
         """Unblock the oldest unfinished record of a key, unless it must wait for in-flight records of that key."""
         if key not in self.keys.leased or self.settings.early_key_retries:
             head = self.keys.head(key)
             if head is not None and self.waiting.discard(head):
-                self._offer(head, now)
+                self._make_available(head, now)
 
-    def _offer(self, offset: int, now: Now) -> None:
+    def _make_available(self, offset: int, now: Now) -> None:
         """Mark a record that is not blocked by key ordering as ready for delivery, or as delayed if it is not
         due yet.
         """
@@ -664,7 +664,7 @@ class QueueGroup:
             due = self.records.due[offset]
             (self.due_ticks if due & 1 else self.due_walls).add(due >> 1, offset)
 
-    def _ready(self, offset: int) -> None:
+    def _mark_ready(self, offset: int) -> None:
         self.delayed.discard(offset)
         self.dispatch.add(offset, self.records.priorities[offset], self.records.lanes[offset])
 
@@ -701,7 +701,7 @@ class QueueGroup:
 
 def _offsets(first: int, bits: int) -> Iterator[int]:
     """Iterate over the offsets of a bitmap that begins at `first`, as ``OffsetSet.part`` returns it."""
-    return members(first // PAGE, bits << first % PAGE)
+    return offsets_in_page(first // PAGE, bits << first % PAGE)
 
 
 def earliest(first: int | None, other: int | None) -> int | None:
@@ -736,7 +736,7 @@ class GroupCounts:
     counters: dict[QueueCounter, int]
 
     @property
-    def done(self) -> int:
+    def finished_count(self) -> int:
         """The number of messages that the queue group has finished with, for example by acknowledging or
         dropping them.
         """

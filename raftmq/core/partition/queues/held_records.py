@@ -70,7 +70,7 @@ class HeldRecords:
             self._sizes.pages.pop(offset >> SHIFT, None)
         self.changed.add(offset)
 
-    def page(self, below: int, offsets: list[int]) -> None:
+    def advance_paging(self, below: int, offsets: list[int]) -> None:
         """Raise `paged_below` to `below`, which passes the held `offsets`."""
         self.paged_below = below
         self._changed_pages.update(offset >> SHIFT for offset in offsets)
@@ -114,7 +114,7 @@ class HeldRecords:
             raise ValueError(f"stored page {number} of the held records is empty or out of range")
         self.offsets.add_part(number << SHIFT, bits)
         self._sizes.set_page(number, row.sizes)
-        self.bytes += sum(self._sizes.stored(number))
+        self.bytes += sum(self._sizes.stored_page(number))
 
     def _add(self, offset: int, record: bytes) -> None:
         self.records[offset] = record
@@ -124,5 +124,5 @@ class HeldRecords:
 
     def _encode_page(self, number: int) -> bytes | None:
         bits = self.offsets.part(number << SHIFT, WIDTH)
-        row = queues_pb2.QueueHeldPageRow(held=to_bytes(bits), sizes=self._sizes.stored(number))
+        row = queues_pb2.QueueHeldPageRow(held=to_bytes(bits), sizes=self._sizes.stored_page(number))
         return row.SerializeToString() if bits else None

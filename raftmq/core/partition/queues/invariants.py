@@ -33,7 +33,7 @@ def _check_states(group: QueueGroup) -> None:
     for offset in group.open:
         assert group.start <= offset < group.frontier, f"offset {offset} was never enqueued"
         assert states.pop(offset, None), f"offset {offset} is open and in no state"
-    for offset in group.idle(0, group.expired_below):
+    for offset in group.idle_offsets(0, group.expired_below):
         is_exempt = group.records.redrives[offset] or group.scheduled_ms(offset)
         assert is_exempt, f"offset {offset} is too old, and has not expired"
     assert all(offset in group.parked.offsets for offset in group.parked.routed), "routed, and not parked"

@@ -74,7 +74,7 @@ class Lease:
         self.settled: dict[int, int] | None = None
         """Masks of positions by ``SettleKind`` or RESERVED. It is None until something is settled, to save memory."""
 
-    def part(self, deadline: int, offsets: array[int], producer_id: ProducerId = NOBODY) -> Lease:
+    def split_off(self, deadline: int, offsets: array[int], producer_id: ProducerId = NOBODY) -> Lease:
         """Return a new lease of the same consumer for records that are split off from this one."""
         part = Lease(self.worker, self.secret, deadline, offsets, producer_id)
         part.granted_ms = self.granted_ms
@@ -202,21 +202,21 @@ class Leases:
     def get(self, lease_id: LeaseId) -> Lease | None:
         return self._leases.get(lease_id)
 
-    def named(self, lease_id: LeaseId, secret: bytes, log_tick: int) -> Lease | None:
+    def find_live(self, lease_id: LeaseId, secret: bytes, log_tick: int) -> Lease | None:
         """Return the lease with this id and secret, or None if there is none. A lease past its deadline counts as gone,
         even if its records have not been requeued yet.
         """
         lease = self._leases.get(lease_id)
         return None if lease is None or lease.origin or lease.secret != secret or lease.deadline <= log_tick else lease
 
-    def holding(self, lease_id: LeaseId, secret: bytes, offset: int, log_tick: int) -> tuple[LeaseId, Lease | None]:
+    def find_holder(self, lease_id: LeaseId, secret: bytes, offset: int, log_tick: int) -> tuple[LeaseId, Lease | None]:
         """Return the id and lease that now hold the record, even if it was split off from its original lease.
 
-        The lease is None as in ``named``.
+        The lease is None as in ``find_live``.
         """
         own_id = self.moved.get(lease_id, {}).get(offset)
         if own_id is None:
-            return lease_id, self.named(lease_id, secret, log_tick)
+            return lease_id, self.find_live(lease_id, secret, log_tick)
         holding_lease = self._leases[own_id]
         return own_id, holding_lease if holding_lease.secret == secret and holding_lease.deadline > log_tick else None
 
@@ -246,7 +246,7 @@ class Leases:
         self.outstanding -= mask.bit_count()
         self.changed.add(lease_id)
         if lease.outstanding == 0:
-            self._let_go(lease)
+            self._release_holder(lease)
             self._note_settled(lease_id)
 
     def extend(self, lease_id: LeaseId, lease: Lease, deadline: int) -> None:
@@ -280,7 +280,7 @@ class Leases:
             most -= max(1, lease.outstanding.bit_count())
         return over
 
-    def reserved(self, producer_id: ProducerId) -> Collection[Lease]:
+    def reserved_by(self, producer_id: ProducerId) -> Collection[Lease]:
         """Return the leases whose records were acknowledged in this producer's open transaction."""
         return self._reserved.get(producer_id, {}).values()
 
@@ -316,7 +316,7 @@ class Leases:
                 del self.moved[lease.origin]
         self.outstanding -= lease.outstanding.bit_count()
         if lease.outstanding:
-            self._let_go(lease)
+            self._release_holder(lease)
         else:
             self._settled_count -= 1
         self.changed.add(lease_id)
@@ -326,7 +326,7 @@ class Leases:
         if len(self._workers) > 2 * len(self._leases) + SETTLED_MAX:
             self._workers = {lease.worker: lease.worker for lease in self._leases.values()}
 
-    def _let_go(self, lease: Lease) -> None:
+    def _release_holder(self, lease: Lease) -> None:
         self.holders[lease.worker] -= 1
         if not self.holders[lease.worker]:
             del self.holders[lease.worker]
@@ -376,13 +376,13 @@ class TokenBucket:
         self.tick = tick
         """The log tick at which the tokens were counted."""
 
-    def allowed(self, rate: Rate, log_tick: int) -> int:
+    def available_tokens(self, rate: Rate, log_tick: int) -> int:
         """Return how many records may be leased at the time `log_tick`."""
-        return self._at(rate, log_tick) // rate.record
+        return self._tokens_at(rate, log_tick) // rate.record
 
     def take(self, rate: Rate, log_tick: int, count: int) -> None:
-        """Consume the tokens for delivering `count` records, which ``allowed`` must have permitted."""
-        self.tokens = self._at(rate, log_tick) - count * rate.record
+        """Consume the tokens for delivering `count` records, which ``available_tokens`` must have permitted."""
+        self.tokens = self._tokens_at(rate, log_tick) - count * rate.record
         self.tick = log_tick
 
     def next_tick(self, rate: Rate) -> int:
@@ -391,7 +391,7 @@ class TokenBucket:
         """
         return self.tick + max(0, -(-(rate.record - self.tokens) // rate.per_s))
 
-    def _at(self, rate: Rate, log_tick: int) -> int:
+    def _tokens_at(self, rate: Rate, log_tick: int) -> int:
         return min(self.tokens + (log_tick - self.tick) * rate.per_s, max(rate.record, rate.per_s * BURST_MS))
 
 
@@ -408,7 +408,7 @@ class Breaker:
         self.until = until
         """The log tick until which nothing is leased, or 0 if the breaker has not opened since the last success."""
 
-    def succeeded(self) -> None:
+    def note_success(self) -> None:
         """Record an acknowledgement, which closes the breaker."""
         self.failures = self.until = 0
 
@@ -416,7 +416,7 @@ class Breaker:
         """Record failures without opening the breaker."""
         self.failures = min(self.failures + failures, 2**31)
 
-    def failed(self, limit: int, log_tick: int, pause_ms: int) -> bool:
+    def note_failure(self, limit: int, log_tick: int, pause_ms: int) -> bool:
         """Record a failure, and return whether it opened the breaker. With a `limit` of 0 the breaker never opens."""
         self.count(1)
         if limit == 0 or self.failures < limit or log_tick < self.until:
@@ -424,7 +424,7 @@ class Breaker:
         self.until = log_tick + pause_ms
         return True
 
-    def allowed(self, log_tick: int, leased: int, wanted: int) -> int:
+    def allowed_count(self, log_tick: int, leased: int, wanted: int) -> int:
         """Return how many of `wanted` records the circuit breaker lets through: all if it is closed, none during its
         pause, and afterwards one trial record if no others are in flight (`leased`).
         """

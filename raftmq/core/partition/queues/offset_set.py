@@ -62,7 +62,7 @@ class OffsetSet:
     def without(self, other: OffsetSet) -> Iterator[int]:
         """Yield the offsets that are not in `other`, in ascending order. The set must not change meanwhile."""
         for number in self._order:
-            yield from members(number, self._pages[number] & ~other.page(number))
+            yield from offsets_in_page(number, self._pages[number] & ~other.page(number))
 
     def count_from(self, first: int) -> int:
         """Return the number of offsets that are `first` or higher."""
@@ -94,7 +94,7 @@ class OffsetSet:
         if offsets[-1] - offsets[0] == len(offsets) - 1:
             self.add_range(offsets[0], offsets[-1] + 1)
         else:
-            for number, mask in _gathered(offsets):
+            for number, mask in _to_bitmap_chunks(offsets):
                 self._put(number, mask)
 
     def discard_range(self, first: int, after: int) -> int:
@@ -117,7 +117,7 @@ class OffsetSet:
             return 0
         if offsets[-1] - offsets[0] == len(offsets) - 1:
             return self.discard_range(offsets[0], offsets[-1] + 1)
-        return sum(self._take(number, mask) for number, mask in _gathered(offsets))
+        return sum(self._take(number, mask) for number, mask in _to_bitmap_chunks(offsets))
 
     def take_lowest(self, most: int) -> array[int]:
         """Take out up to `most` offsets, the lowest ones."""
@@ -209,7 +209,7 @@ class StoredOffsetSet(OffsetSet):
         return super()._take(number, mask)
 
 
-def members(number: int, bits: int) -> Iterator[int]:
+def offsets_in_page(number: int, bits: int) -> Iterator[int]:
     """Yield the offsets that the `bits` of the bitmap chunk (page) with this `number` represent, in ascending order."""
     for first, after in _runs(number, bits):
         yield from range(first, after)
@@ -249,7 +249,7 @@ def _masks(first: int, after: int) -> Iterator[tuple[int, int]]:
         first = end
 
 
-def _gathered(offsets: Sequence[int]) -> Iterator[tuple[int, int]]:
+def _to_bitmap_chunks(offsets: Sequence[int]) -> Iterator[tuple[int, int]]:
     """Convert the ascending `offsets` to a chunked bitmap, as (chunk number, bits) pairs."""
     number = offsets[0] >> SHIFT
     mask = 0

@@ -114,7 +114,7 @@ class Column:
         is_sparse = numbers.count(0) >= WIDTH - SPARSE_MAX
         self.pages[number] = _SparsePage(compress(enumerate(numbers), numbers)) if is_sparse else page
 
-    def stored(self, number: int) -> array[int] | tuple[()]:
+    def stored_page(self, number: int) -> array[int] | tuple[()]:
         """Return one fixed-size chunk (page) of the array in its stored form, which is empty if all of its values are
         0.
         """
@@ -205,13 +205,13 @@ class Records:
         """
         columns = self._columns.values()
         numbers = {number for column in columns for number in column.pages}
-        return (number for number in sorted(numbers) if any(column.stored(number) for column in columns))
+        return (number for number in sorted(numbers) if any(column.stored_page(number) for column in columns))
 
     def encode(self, number: int) -> bytes | None:
         """Encode the record attributes of one fixed-size offset range (page) for storage, or return None if there are
         none.
         """
-        stored: dict[str, Any] = {name: column.stored(number) for name, column in self._columns.items()}
+        stored: dict[str, Any] = {name: column.stored_page(number) for name, column in self._columns.items()}
         return queues_pb2.QueueRecordsRow(**stored).SerializeToString() or None
 
     def decode(self, number: int, value: bytes) -> None:
@@ -226,7 +226,7 @@ class Records:
 # -- processed keys ----------------------------------------------------------------------------------------------------
 
 
-class Processed(NamedTuple):
+class ProcessedKey(NamedTuple):
     number: int
     """How many keys had been remembered before it."""
     offset: int
@@ -241,30 +241,30 @@ class ProcessedKeys:
     def __init__(self, total: int = 0) -> None:
         self.total = total
         """The number of keys ever remembered, which is also the number that the next key gets."""
-        self._known: dict[bytes, Processed] = {}
+        self._by_key: dict[bytes, ProcessedKey] = {}
         self._order: deque[bytes] = deque()
         self.changed: dict[int, bytes | None] = {}
         """The changed keys by number. None marks a key that was forgotten."""
 
     def __len__(self) -> int:
-        return len(self._known)
+        return len(self._by_key)
 
     @property
     def memory_bytes(self) -> int:
-        return len(self._known) * _KEY_BYTES
+        return len(self._by_key) * _KEY_BYTES
 
     def __contains__(self, key: bytes) -> bool:
-        return key in self._known
+        return key in self._by_key
 
-    def get(self, key: bytes) -> Processed | None:
-        return self._known.get(key)
+    def get(self, key: bytes) -> ProcessedKey | None:
+        return self._by_key.get(key)
 
     def items(self) -> list[tuple[int, bytes]]:
         """Return the processed idempotency keys as (sequence number, key) pairs, oldest first."""
-        return [(self._known[key].number, key) for key in self._order]
+        return [(self._by_key[key].number, key) for key in self._order]
 
     def encode(self, key: bytes) -> bytes:
-        processed = self._known[key]
+        processed = self._by_key[key]
         return queues_pb2.QueueProcessedRow(
             key=key, offset=processed.offset, wall_ms=processed.wall_ms
         ).SerializeToString()
@@ -274,11 +274,11 @@ class ProcessedKeys:
         ValueError or DecodeError.
         """
         row = queues_pb2.QueueProcessedRow.FromString(value)
-        if row.key in self._known or not number < self.total:
+        if row.key in self._by_key or not number < self.total:
             raise ValueError(
                 f"stored idempotency key {number} of a queue group is repeated, or its sequence number is out of range"
             )
-        self._known[row.key] = Processed(number, row.offset, row.wall_ms)
+        self._by_key[row.key] = ProcessedKey(number, row.offset, row.wall_ms)
         self._order.append(row.key)
 
     def remember(self, key: bytes, most: int, offset: int, wall_ms: int) -> bool:
@@ -287,9 +287,9 @@ class ProcessedKeys:
 
         At most `most` keys are kept.
         """
-        if key in self._known:
+        if key in self._by_key:
             return False
-        self._known[key] = Processed(self.total, offset, wall_ms)
+        self._by_key[key] = ProcessedKey(self.total, offset, wall_ms)
         self._order.append(key)
         self.changed[self.total] = key
         self.total += 1
@@ -299,5 +299,5 @@ class ProcessedKeys:
     def trim(self, most: int) -> None:
         """Forget the oldest idempotency keys until at most `most` remain."""
         while len(self._order) > most:
-            forgotten = self._known.pop(self._order.popleft())
+            forgotten = self._by_key.pop(self._order.popleft())
             self.changed[forgotten.number] = None

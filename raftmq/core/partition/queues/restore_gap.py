@@ -13,7 +13,7 @@ class RestoreGap(NamedTuple):
     backup_ms: int = 0
     restored_ms: int = 0
 
-    def postponed(self, expires_at_ms: int) -> int:
+    def postpone_expiry(self, expires_at_ms: int) -> int:
         """Return the expiry time of a restored message. It keeps the time that it had left when the backup began."""
         if not 0 < self.backup_ms < min(expires_at_ms, self.restored_ms):
             return expires_at_ms

@@ -40,7 +40,7 @@ class QueueRetention(IntEnum):
     """Keep the records that are open in any group of the topic, whatever that group's settings are."""
 
 
-def _mixed(salt: int) -> int:
+def _hash_to_16_bits(salt: int) -> int:
     """Hash the input to 16 pseudo-random bits, with the multiplier of SplitMix64."""
     salt = (salt ^ (salt >> 30)) * 0xBF58476D1CE4E5B9 & 0xFFFF_FFFF_FFFF_FFFF
     return ((salt ^ (salt >> 27)) * 0x94D049BB133111EB & 0xFFFF_FFFF_FFFF_FFFF) >> 48
@@ -121,7 +121,7 @@ class QueueSettings:
         )
 
     @property
-    def age(self) -> tuple[int, int, int]:
+    def version_key(self) -> tuple[int, int, int]:
         """A sort key that tells which of two versions of a queue group's settings is newer: the newer one is
         greater.
         """
@@ -135,7 +135,7 @@ class QueueSettings:
                 break
             delay = delay * self.backoff_factor_percent // 100
         delay = min(delay, self.backoff_max_ms)
-        return delay - delay * self.backoff_jitter_percent * _mixed(salt) // (100 << 16)
+        return delay - delay * self.backoff_jitter_percent * _hash_to_16_bits(salt) // (100 << 16)
 
     def to_proto(self) -> queues_pb2.QueueSettings:
         fields = to_fields(self)

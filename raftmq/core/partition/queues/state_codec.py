@@ -24,7 +24,7 @@ import struct
 from collections.abc import Iterator
 
 from raftmq.common.ids import LeaseId, QueueId
-from raftmq.core.partition.queues.dead_letters import Parked
+from raftmq.core.partition.queues.dead_letters import DeadLetterStore
 from raftmq.core.partition.queues.delivery_index import Moment
 from raftmq.core.partition.queues.delivery_state import QueueCounter, QueueGroup
 from raftmq.core.partition.queues.held_records import HeldRecords
@@ -71,10 +71,10 @@ def changed_rows(queue_id: QueueId, group: QueueGroup, paged_below: int) -> Iter
     for number, key in group.processed.changed.items():
         value = None if key is None else group.processed.encode(key)
         yield StateKind.QUEUE_PROCESSED, _KEY.pack(queue_id, number), value
-    stored(group)
+    mark_stored(group)
 
 
-def _changed_dead_letters(queue_id: QueueId, parked: Parked, paged_below: int) -> Iterator[StateRow]:
+def _changed_dead_letters(queue_id: QueueId, parked: DeadLetterStore, paged_below: int) -> Iterator[StateRow]:
     for offset in parked.obsolete:
         yield StateKind.QUEUE_PARKED, _KEY.pack(queue_id, offset), None
     for offset in sorted(offset for offset in parked.changed if offset >= paged_below):
@@ -191,7 +191,7 @@ def restore_row(groups: dict[QueueId, QueueGroup], kind: StateKind, key: bytes, 
             raise ValueError(f"a stored key has kind {kind!r}, which is not valid for a queue group")
 
 
-def stored(group: QueueGroup) -> None:
+def mark_stored(group: QueueGroup) -> None:
     """Mark all of the queue group's state as written to disk."""
     for changed in (group.open.changed, group.leases.changed, group.records.changed, group.parked.changed):
         changed.clear()

@@ -23,7 +23,7 @@ from raftmq.core.partition.queues.delivery_state import GroupCounts, Now, QueueC
 from raftmq.core.partition.queues.held_records import HeldRecords
 from raftmq.core.partition.queues.invariants import check_group, check_numbers
 from raftmq.core.partition.queues.leases import Breaker
-from raftmq.core.partition.queues.offset_set import members
+from raftmq.core.partition.queues.offset_set import offsets_in_page
 from raftmq.core.partition.queues.record_state import WIDTH
 from raftmq.core.partition.queues.restore_gap import RestoreGap
 from raftmq.core.partition.queues.settings import QueueRetention, QueueSettings
@@ -73,10 +73,11 @@ NEVER = Due(None, None)
 class Queues:
     """The state of all queue groups in a partition. It depends only on the applied entries, and is not thread-safe.
 
-    Leaders use ``groups`` (read only), ``due``, ``depth``, ``pinned``, ``needed_from``, ``done_below``, ``held``.
+    Leaders use ``groups`` (read only), ``next_deadlines``, ``depth``, ``pinned_offsets``, ``needed_from``,
+    ``done_below``, ``held``.
 
-    Trims and compaction wait only for the `keepers`. Any other group loses the records that they remove, except for
-    its dead letters.
+    Trims and compaction wait only for the `retaining_groups`. Any other group loses the records that they remove,
+    except for its dead letters.
     """
 
     def __init__(self) -> None:
@@ -89,7 +90,7 @@ class Queues:
         """Whether some held records may be open in no group, because their group was removed. With paged state, they
         are freed over several entries.
         """
-        self._gone: list[tuple[QueueId, QueueGroup, int]] = []
+        self._removed_groups: list[tuple[QueueId, QueueGroup, int]] = []
         """The removed groups whose rows have yet to be deleted, each with the `paged_below` of that time."""
         self._reindexing: dict[QueueId, Iterator[int]] = {}
         """The remaining steps for the groups whose indexes still follow their previous settings. Such a group may be
@@ -104,18 +105,18 @@ class Queues:
 
     # -- for leaders -----------------------------------------------------------------------------------------------
 
-    def keepers(self) -> dict[QueueId, QueueGroup]:
+    def retaining_groups(self) -> dict[QueueId, QueueGroup]:
         """Return the groups whose unfinished records the partition keeps. Share groups are among them only while
         records are retained for all groups.
         """
         queues = {queue_id: group for queue_id, group in self.groups.items() if not group.settings.is_share}
-        return self.groups if len(queues) == len(self.groups) or self.keeps_for_all() else queues
+        return self.groups if len(queues) == len(self.groups) or self.retains_for_all_groups() else queues
 
     def first_readable(self, settings: QueueSettings) -> Offset:
         """Return the earliest offset at which a group with these settings can start."""
         return self.log_start if settings.is_share else self.whole_from
 
-    def due(self) -> Due:
+    def next_deadlines(self) -> Due:
         """Return when the next lease ends, or the next record becomes ready or expires.
 
         The leader proposes an entry (a tick, if it has nothing else) once that entry's log tick or wall-clock time
@@ -139,7 +140,7 @@ class Queues:
         return self.held.memory_bytes + sum(group.memory_bytes for group in self.groups.values())
 
     def needs_paging(self, at_least: int) -> bool:
-        """Return whether `page` has work left, or would have `at_least` records to begin with."""
+        """Return whether `page_out` has work left, or would have `at_least` records to begin with."""
         if self.paged_below:
             return self.paged_below < _ALL or self.has_orphans
         return len(self.held.offsets) + sum(len(group.parked.offsets) for group in self.groups.values()) >= at_least
@@ -147,7 +148,7 @@ class Queues:
     def depth(self, queue_id: QueueId) -> GroupCounts:
         return GroupCounts.of(self.groups[queue_id])
 
-    def pinned(self, below: Offset, most: int, *, with_idle: bool = False) -> list[Offset]:
+    def pinned_offsets(self, below: Offset, most: int, *, with_idle: bool = False) -> list[Offset]:
         """Return, in ascending order, up to `most` offsets before `below` that retention cannot delete from the log,
         because their records are in flight, delayed or dead-lettered or, `with_idle`, open in any state.
 
@@ -158,7 +159,7 @@ class Queues:
         if with_idle:
             return list(islice(self._open_in_log(below), most))
         offsets = set[int]()
-        keepers = self.keepers()
+        keepers = self.retaining_groups()
         for queue_id, group in self.groups.items():
             if queue_id in keepers:
                 offsets.update(self._first_in_log(group.set_aside(), below, most))
@@ -174,7 +175,9 @@ class Queues:
         end = self.known_below()
         offsets = self._open_in_log(end)
         below = first = next(offsets, end)
-        still_open = max(group.open.count_from(first) - group.open.count_from(end) for group in self.keepers().values())
+        still_open = max(
+            group.open.count_from(first) - group.open.count_from(end) for group in self.retaining_groups().values()
+        )
         most = min(most, (end - first - still_open) // (share - 1))  # so a backlog is not walked in vain
         for count, following in enumerate(islice(chain(offsets, [end]), most), 1):
             if count * share <= following - first:
@@ -183,7 +186,8 @@ class Queues:
 
     def needed_from(self) -> Offset | None:
         """Return the first offset that must stay in the log because it still awaits delivery to a queue group, or None
-        if no group's retention mode requires that. ``pinned`` covers in-flight, delayed and dead-lettered records.
+        if no group's retention mode requires that. ``pinned_offsets`` covers in-flight, delayed and dead-lettered
+        records.
 
         This concerns groups that delete on acknowledgement, or keep records until all groups have acknowledged them.
         """
@@ -196,20 +200,21 @@ class Queues:
         return Offset(min(self._first_idle(group) for group in asked))
 
     def done_below(self) -> Offset:
-        """Return the offset below which all `keepers` have finished with the log, so that retention may delete it.
+        """Return the offset below which all `retaining_groups` have finished with the log, so that retention may delete
+        it.
         In-flight, delayed and dead-lettered records do not hold this offset back, because they can be copied out first.
 
-        If a group removes closed records, the log may be trimmed there at once. With ``keeps_for_all``, the consumer
-        groups must agree too.
+        If a group removes closed records, the log may be trimmed there at once. With ``retains_for_all_groups``, the
+        consumer groups must agree too.
         """
-        return Offset(min(map(self._first_idle, self.keepers().values()), default=_ALL))
+        return Offset(min(map(self._first_idle, self.retaining_groups().values()), default=_ALL))
 
     def known_below(self) -> Offset:
-        """Return the lowest offset that one of the `keepers` has not yet read from the log.
+        """Return the lowest offset that one of the `retaining_groups` has not yet read from the log.
 
         A trim for age or size stops here, because later records may be scheduled.
         """
-        return Offset(min((group.frontier for group in self.keepers().values()), default=_ALL))
+        return Offset(min((group.frontier for group in self.retaining_groups().values()), default=_ALL))
 
     @property
     def skips_in_bulk(self) -> bool:
@@ -220,7 +225,9 @@ class Queues:
         """Return the highest offset up to `wanted` for which a trim skips at most `most` records of a group singly."""
         for group in self.groups.values():
             if not command_handlers.skips_in_bulk(group):
-                wanted = Offset(next(islice(command_handlers.skipped(group, wanted, self._now), most, None), wanted))
+                wanted = Offset(
+                    next(islice(command_handlers.offsets_to_skip(group, wanted, self._now), most, None), wanted)
+                )
         return wanted
 
     def trim_steps(self, first: Offset, wanted: Offset, most: int) -> set[int]:
@@ -243,23 +250,23 @@ class Queues:
         kinds = {group.settings.retention for group in self.groups.values()}
         return QueueRetention.DELETE_ON_ACK in kinds and QueueRetention.ALL_GROUPS not in kinds
 
-    def keeps_for_all(self) -> bool:
+    def retains_for_all_groups(self) -> bool:
         """Whether some queue group uses the ``all_groups`` retention mode, in which records stay in the log until the
         topic's consumer groups have read them too.
         """
         return any(group.settings.retention is QueueRetention.ALL_GROUPS for group in self.groups.values())
 
-    def objection(self, settles: Sequence[Settle], log_tick: int) -> str:
+    def settlement_problem(self, settles: Sequence[Settle], log_tick: int) -> str:
         """Check that acknowledgements and rejections refer to records that are still in flight under their leases at
         `log_tick`, the time of the next log entry. Return the reason if one is invalid, or "" if all are valid.
         """
         settled: set[tuple[QueueId, LeaseId, int]] = set()
         for op in settles:
             group = self.groups.get(op.group)
-            if not op.offsets and (group is None or group.leases.named(op.lease, op.secret, log_tick) is None):
+            if not op.offsets and (group is None or group.leases.find_live(op.lease, op.secret, log_tick) is None):
                 return f"lease {op.lease} of queue group {op.group} is not known"
             for offset in op.offsets:
-                lease = None if group is None else group.leases.holding(op.lease, op.secret, offset, log_tick)[1]
+                lease = None if group is None else group.leases.find_holder(op.lease, op.secret, offset, log_tick)[1]
                 if lease is None:
                     return f"lease {op.lease} of queue group {op.group} has expired or is unknown"
                 position = lease.position(offset)
@@ -278,13 +285,13 @@ class Queues:
 
     # -- entries ---------------------------------------------------------------------------------------------------
 
-    def pass_time(self, now: Now) -> None:
+    def advance_time(self, now: Now) -> None:
         """Fire the queue timers, such as lease expiries, that are due at `now`. This is called for log entries without
         a queue command, and is nearly free if nothing is due.
         """
         self._now = now
-        if self.groups and self.due().is_over(now):
-            self._pass_time(now)
+        if self.groups and self.next_deadlines().is_over(now):
+            self._fire_timers(now)
             self._free()
 
     def apply(
@@ -297,7 +304,7 @@ class Queues:
         names. Call `reindex_slice` until it returns False before any further change.
         """
         self._now = now
-        self._pass_time(now)
+        self._fire_timers(now)
         answers = tuple(
             [
                 FENCED if isinstance(op, commands.Reserve) and not joins(op) else self._apply(op, now, bounds)
@@ -319,7 +326,7 @@ class Queues:
             self._due = None
         return False
 
-    def page(self) -> None:
+    def page_out(self) -> None:
         """Store the next dead letters and held records in pages, and free the next orphans."""
         sets = [self.held.offsets, *(group.parked.offsets for group in self.groups.values())]
         first = self.paged_below
@@ -331,7 +338,7 @@ class Queues:
                 break
             count += sum(offsets.part(part, WIDTH).bit_count() for offsets in sets)
         held, *parked = (list(takewhile(below.__gt__, offsets.offsets(first))) for offsets in sets)
-        self.held.page(below, held)
+        self.held.advance_paging(below, held)
         for (queue_id, group), offsets in zip(self.groups.items(), parked, strict=True):
             group.parked.replace_rows(first, below, offsets)
             self._changed.add(queue_id)
@@ -360,7 +367,7 @@ class Queues:
         below: int = wanted if needed is None else min(wanted, needed)
         if not makes_room:
             below = min(below, self.known_below())
-        start = self.bound(Offset(below))
+        start = self.deletable_below(Offset(below))
         if makes_room:
             below = start  # skip only what is really trimmed, since only that frees space
         # Otherwise records behind a leased one are skipped as well: the next trim gets past it, and a slow group does
@@ -371,11 +378,11 @@ class Queues:
         self._free()
         return start
 
-    def bound(self, wanted: Offset) -> Offset:
+    def deletable_below(self, wanted: Offset) -> Offset:
         """Return the offset up to which old records can be deleted from the log: `wanted`, or the first earlier record
         that is in flight, delayed or dead-lettered and has no copy outside the log.
         """
-        return Offset(min([wanted, *self.pinned(wanted, 1)]))
+        return Offset(min([wanted, *self.pinned_offsets(wanted, 1)]))
 
     def postpone_expiry(self, gap: RestoreGap) -> bool:
         """Postpone the expiry times of all enqueued records, and return whether there were any.
@@ -386,7 +393,7 @@ class Queues:
         for queue_id, group in self.groups.items():
             records = group.records
             for offset in group.open.offsets(0) if records.expires.pages else ():
-                if (later_ms := gap.postponed(at_ms := records.expires[offset])) != at_ms:
+                if (later_ms := gap.postpone_expiry(at_ms := records.expires[offset])) != at_ms:
                     records.set(records.expires, offset, later_ms)
                     self._note(queue_id)
                     has_changed = True
@@ -396,20 +403,20 @@ class Queues:
 
     def take_ranges(self) -> list[KeyRange]:
         """Return the key ranges of large groups that were removed. `take_rows` then leaves their keys out."""
-        if not self._gone:
+        if not self._removed_groups:
             return []
-        ranges_by_group = [(gone, state_codec.key_ranges(*gone[:2])) for gone in self._gone]
-        self._gone = [gone for gone, ranges in ranges_by_group if not ranges]
+        ranges_by_group = [(gone, state_codec.key_ranges(*gone[:2])) for gone in self._removed_groups]
+        self._removed_groups = [gone for gone, ranges in ranges_by_group if not ranges]
         return [key_range for _, ranges in ranges_by_group for key_range in ranges]
 
     def take_rows(self) -> list[tuple[StateKind, bytes, bytes | None]]:
         """Return the key-value pairs of persisted queue state that changed since the last call, sorted by
         kind and key.
         """
-        if not (self._changed or self._gone or self.held.is_changed):
+        if not (self._changed or self._removed_groups or self.held.is_changed):
             return []
         changed: dict[tuple[StateKind, bytes], bytes | None] = {}
-        for gone in self._gone:
+        for gone in self._removed_groups:
             changed.update(dict.fromkeys(state_codec.all_keys(*gone)))
         for queue_id in sorted(self._changed):
             for kind, key, value in state_codec.changed_rows(queue_id, self.groups[queue_id], self.paged_below):
@@ -417,7 +424,7 @@ class Queues:
         for kind, key, value in self.held.take_rows() if self.held.is_changed else ():
             changed[kind, key] = value
         self._changed.clear()
-        self._gone.clear()
+        self._removed_groups.clear()
         return [(kind, key, value) for (kind, key), value in sorted(changed.items(), key=lambda item: item[0])]
 
     def all_rows(self) -> list[tuple[StateKind, bytes, bytes]]:
@@ -446,7 +453,7 @@ class Queues:
             for _ in group.reindex_in_steps(now):
                 yield
             check_numbers(group)
-            state_codec.stored(group)
+            state_codec.mark_stored(group)
 
     # -- within ----------------------------------------------------------------------------------------------------
 
@@ -454,14 +461,14 @@ class Queues:
         self._changed.add(queue_id)
         self._due = None
 
-    def _pass_time(self, now: Now) -> None:
+    def _fire_timers(self, now: Now) -> None:
         left = DUE_MAX
         for queue_id in sorted(self.groups):
             group = self.groups[queue_id]
             most = left if group.settings.rules else _ALL
             before = len(group.leases)
             is_due = Due(group.next_tick(), group.next_wall()).is_over(now)
-            done = group.pass_time(now, most) if is_due else 0
+            done = group.advance_time(now, most) if is_due else 0
             done += command_handlers.expire(group, now, most - done)
             left = max(0, left - done)
             if is_due or len(group.leases) != before:
@@ -469,9 +476,9 @@ class Queues:
 
     def _apply(self, op: QueueOp, now: Now, bounds: Bounds) -> QueueAnswer:
         if isinstance(op, commands.Hold):
-            return self._hold(op, bounds)
+            return self._hold_record(op, bounds)
         if isinstance(op, commands.Configure) and op.group not in self.groups:
-            start = self._nearest(op.start, op.settings, bounds)
+            start = self._nearest_start(op.start, op.settings, bounds)
             self.groups[op.group] = QueueGroup(op.settings, start, self.held)
             self._note(op.group)
             return DONE
@@ -496,7 +503,7 @@ class Queues:
         if group.floor < self.log_start and command_handlers.skip(group, self.log_start, now):
             self._changed.add(queue_id)
 
-    def _nearest(self, offset: Offset, settings: QueueSettings, bounds: Bounds) -> Offset:
+    def _nearest_start(self, offset: Offset, settings: QueueSettings, bounds: Bounds) -> Offset:
         """Return the offset that is nearest to `offset` among those at which a group can start."""
         return max(self.log_start if settings.is_share else bounds.log_start, min(offset, bounds.committed))
 
@@ -513,7 +520,7 @@ class Queues:
             case commands.Extend():
                 return command_handlers.extend(group, op, now)
             case commands.Retime():
-                return command_handlers.retime(group, op, now)
+                return command_handlers.change_lease_deadline(group, op, now)
             case commands.Configure():
                 if command_handlers.needs_reindex(group, op):
                     self._reindexing[op.group] = group.reindex_aside(now)
@@ -521,7 +528,7 @@ class Queues:
             case commands.Redrive():
                 return command_handlers.redrive(group, op, now)
             case commands.Routed():
-                return command_handlers.routed(group, op)
+                return command_handlers.mark_routed(group, op)
             case commands.Cancel():
                 return command_handlers.cancel(group, op, now)
             case commands.Seek():
@@ -539,7 +546,7 @@ class Queues:
                 raise AssertionError(f"this operation does not apply to a queue group: {op}")
 
     def _remove(self, queue_id: QueueId, group: QueueGroup) -> None:
-        self._gone.append((queue_id, group, self.paged_below))
+        self._removed_groups.append((queue_id, group, self.paged_below))
         if self.paged_below:
             self.has_orphans = bool(self.held.offsets)
         else:
@@ -548,7 +555,7 @@ class Queues:
         del self.groups[queue_id]
 
     def _seek(self, op: commands.Seek, group: QueueGroup, bounds: Bounds) -> QueueAnswer:
-        offset = self._nearest(op.offset, group.settings, bounds)
+        offset = self._nearest_start(op.offset, group.settings, bounds)
         self._remove(op.group, group)
         recreated = QueueGroup(group.settings, offset, self.held)
         recreated.next_lease = group.next_lease
@@ -561,7 +568,7 @@ class Queues:
         self.groups[op.group] = recreated
         return commands.Sought(offset)
 
-    def _hold(self, op: commands.Hold, bounds: Bounds) -> QueueAnswer:
+    def _hold_record(self, op: commands.Hold, bounds: Bounds) -> QueueAnswer:
         if op.offset < bounds.log_start or op.offset in self.held or not self._is_open(op.offset):
             return Rejected(RejectReason.NOT_NEEDED)
         self.held.put(op.offset, op.record)
@@ -587,13 +594,13 @@ class Queues:
             bits = self.held.offsets.page(number)
             for group in self.groups.values():
                 bits &= ~group.open.page(number)
-            yield from members(number, bits)
+            yield from offsets_in_page(number, bits)
 
     def _is_open(self, offset: int) -> bool:
         return any(offset in group.open for group in self.groups.values())
 
     def _open_in_log(self, below: Offset) -> Iterator[Offset]:
-        offsets = merge(*(group.open.without(self.held.offsets) for group in self.keepers().values()))
+        offsets = merge(*(group.open.without(self.held.offsets) for group in self.retaining_groups().values()))
         return (Offset(offset) for offset, _ in groupby(self._in_log(offsets, below)))
 
     def _first_in_log(self, offsets: Iterable[int], below: int, most: int) -> Iterator[int]:

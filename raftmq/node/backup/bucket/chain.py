@@ -10,9 +10,9 @@ from functools import partial
 from raftmq.core.records.log_entry import LogEntry
 from raftmq.internal.v1.restore_point_pb2 import RestorePoint, StoredBlock, StoredGroup
 from raftmq.node.backup.bucket import layout
-from raftmq.node.backup.bucket.encoding import part_of
+from raftmq.node.backup.bucket.encoding import decode_block
 from raftmq.node.backup.bucket.layout import Point
-from raftmq.node.backup.bucket.objects import ChainObjects, list_points, pipelined, retried
+from raftmq.node.backup.bucket.objects import ChainObjects, list_points, map_pipelined, with_retries
 from raftmq.node.backup.file_format import DamagedBackup, LostRecords, Manifest
 from raftmq.node.io_interfaces import SnapshotEntries
 from raftmq.node.object_store.interface import ObjectMissing
@@ -73,7 +73,7 @@ class Chain:
         if self.last is not None and ALWAYS_LISTED_MAX < len(self.sizes) < 1.1 * self._listed_objects:
             sizes[self.last.key] = self.sizes[self.last.key]
         else:
-            listed = {info.key: info.size for info in await retried(lambda: store.list(self.objects.chain))}
+            listed = {info.key: info.size for info in await with_retries(lambda: store.list(self.objects.chain))}
             sizes, self._listed_objects = self.sizes | sizes, len(self.sizes)
 
         async def look_for(key: str) -> None:
@@ -84,7 +84,7 @@ class Chain:
 
         for key, size in sizes.items():
             if listed.get(key) != size:  # The listing may be out of date.
-                await retried(partial(look_for, key))
+                await with_retries(partial(look_for, key))
 
 
 @dataclass(slots=True)
@@ -121,7 +121,7 @@ class Contents:
     async def entries(self, group: int, first: int) -> tuple[LogEntry, ...]:
         """Return the log entries of one block from `first` on, or none if that entry is not stored."""
         block = next((block for block in self.logs.get(group, ()) if block.last_index >= first), None)
-        parts = [part_of(frame) async for _, frame in self.chain.objects.frames([block] if block else [])]
+        parts = [decode_block(frame) async for _, frame in self.chain.objects.frames([block] if block else [])]
         log_entries = [entry for part in parts if isinstance(part, SnapshotEntries) for entry in part.entries]
         return (
             tuple(log_entries[first - log_entries[0].index :]) if log_entries and log_entries[0].index <= first else ()
@@ -153,7 +153,7 @@ async def _lineage(objects: ChainObjects, point: Point) -> list[tuple[Point, Res
         with suppress(DamagedBackup):  # It may be no ancestor.
             fetched[key] = await objects.manifest(key)
 
-    async for _ in pipelined(earlier, fetch):
+    async for _ in map_pipelined(earlier, fetch):
         pass
     while key := lineage[-1][1].parent:
         parents = layout.points_in([key])

@@ -15,12 +15,12 @@ from raftmq.node.backup.bucket import layout
 from raftmq.node.backup.bucket.chain import Chain, read_contents
 from raftmq.node.backup.bucket.encoding import Key, WrongKey
 from raftmq.node.backup.bucket.expiry import Expiry
-from raftmq.node.backup.bucket.history import continues
+from raftmq.node.backup.bucket.history import continues_chain
 from raftmq.node.backup.bucket.layout import CLOCK_STEP_MS, Point
-from raftmq.node.backup.bucket.objects import ChainObjects, list_points, retried
+from raftmq.node.backup.bucket.objects import ChainObjects, list_points, with_retries
 from raftmq.node.backup.bucket.writer import PACK_BYTES, PointWriter
 from raftmq.node.backup.file_format import DamagedBackup, Manifest
-from raftmq.node.backup.job import AT_ONCE, BackupJob, Source
+from raftmq.node.backup.job import AT_ONCE, BackupJob, BackupSource
 from raftmq.node.object_store.interface import ObjectStore, ObjectStoreError
 
 DAY_MS = 86_400_000
@@ -31,7 +31,7 @@ RETRY_AFTER_S = 10.0
 
 
 @frozen
-class Taken:
+class NewRestorePoint:
     """A restore point that has just been written."""
 
     point: Point
@@ -43,7 +43,7 @@ class Taken:
 class ContinuousBackup:
     """Backs up the cluster `cluster_id` to `store`. It keeps no local files, and resumes from what the store holds."""
 
-    source: Source
+    source: BackupSource
     store: ObjectStore
     cluster_name: str
     cluster_id: str
@@ -56,7 +56,7 @@ class ContinuousBackup:
     """Whether the next restore point must be a full one."""
     pack_bytes: int = PACK_BYTES
     rng: Random = field(default_factory=SystemRandom)
-    on_point: Callable[[Taken], None] = lambda _: None
+    on_point: Callable[[NewRestorePoint], None] = lambda _: None
     on_problem: Callable[[str], None] = lambda _: None
     """Called with each problem that the backup works around or retries."""
     on_expired: Callable[[str], None] = lambda _: None
@@ -86,7 +86,7 @@ class ContinuousBackup:
         """Whether expiry has found a damaged restore point."""
         return self._expiry.has_found_damage
 
-    async def take(self) -> Taken:
+    async def take_restore_point(self) -> NewRestorePoint:
         """Take one restore point. Raises RaftmqError, ObjectStoreError, DamagedBackup and NoBackup."""
         chain = await self._current_chain()
         return await self._extend(None if self._is_due(chain) else chain)
@@ -112,7 +112,7 @@ class ContinuousBackup:
 
         async def renew() -> None:
             chain = None if self.needs_new_chain else self._chain
-            if chain is not None and self._is_due(chain) and await continues(self.source, chain):
+            if chain is not None and self._is_due(chain) and await continues_chain(self.source, chain):
                 await self._add_point(None, AT_ONCE // 2)
 
         async def expire() -> None:
@@ -124,7 +124,7 @@ class ContinuousBackup:
             ("no new chain was started", renew, min(every_ms, self.full_every_ms)),
             ("old chains were not deleted", expire, max(every_ms, min(self.keep_ms // 4, EXPIRE_EVERY_MS))),
         ]
-        tasks = [asyncio.create_task(self._repeat(*job)) for job in jobs]
+        tasks = [asyncio.create_task(self._run_forever(*job)) for job in jobs]
         try:
             await asyncio.gather(*tasks)
         finally:
@@ -133,7 +133,7 @@ class ContinuousBackup:
             await asyncio.gather(*tasks, return_exceptions=True)
         raise AssertionError("the tasks end only by raising")
 
-    async def _repeat(self, failure: str, work: Callable[[], Awaitable[None]], every_ms: int) -> NoReturn:
+    async def _run_forever(self, failure: str, work: Callable[[], Awaitable[None]], every_ms: int) -> NoReturn:
         now = asyncio.get_running_loop().time
         retry_s = RETRY_AFTER_S
         while True:
@@ -164,12 +164,12 @@ class ContinuousBackup:
         """Return the chain to which a restore point can be added, if there is one."""
         if not self._history:
             await self._resume()
-        elif self._chain is not None and not await continues(self.source, self._chain):
+        elif self._chain is not None and not await continues_chain(self.source, self._chain):
             await self._resume(leaving=self._history)
         if (chain := self._chain) is not None and chain.last is not None:
             folder = layout.history_folder(self._history)
             last = chain.last
-            later = [info.key for info in await retried(lambda: self.store.list(folder, last.key))]
+            later = [info.key for info in await with_retries(lambda: self.store.list(folder, last.key))]
             if not await self._continues_others(layout.points_in(later)):
                 await self._resume(leaving=self._history)
             elif layout.damage_key(last.chain) in later:
@@ -187,7 +187,7 @@ class ContinuousBackup:
                 changes = Chain(ChainObjects(self.store, point.chain, self.key))
                 changes.apply(point, *await changes.objects.manifest(point.key))
                 await changes.load_states(changes.groups)
-                if not await continues(self.source, changes):
+                if not await continues_chain(self.source, changes):
                     return False
             except (DamagedBackup, WrongKey) as error:
                 if not self._compared.startswith(point.chain):
@@ -212,7 +212,7 @@ class ContinuousBackup:
         for last in sorted(newest.values(), key=lambda point: point.id, reverse=True):
             if (loaded_chain := await self._load(last)) is None:
                 unreadable.append(last.history)
-            elif await continues(self.source, loaded_chain):
+            elif await continues_chain(self.source, loaded_chain):
                 history = last.history
                 chain = loaded_chain
                 break
@@ -241,7 +241,7 @@ class ContinuousBackup:
             return None
         return chain
 
-    async def _extend(self, chain: Chain | None, at_once: int = AT_ONCE) -> Taken:
+    async def _extend(self, chain: Chain | None, at_once: int = AT_ONCE) -> NewRestorePoint:
         """Add a restore point to `chain`, or start a new chain if there is none or it turns out to be damaged."""
         if chain is not None:
             try:
@@ -250,7 +250,7 @@ class ContinuousBackup:
                 self._end_chain(chain, str(error))
         return await self._add_point(None, at_once)
 
-    async def _add_point(self, chain: Chain | None, at_once: int) -> Taken:
+    async def _add_point(self, chain: Chain | None, at_once: int) -> NewRestorePoint:
         """Add a restore point to `chain`, or start a new chain with a full one.
 
         The caller must not wait between choosing `chain` and this call, which protects it from expiry.
@@ -276,6 +276,6 @@ class ContinuousBackup:
         self._has_point.set()
         if chain.last.is_complete:
             self.last_complete_ms = max(chain.last.began_ms, self.last_complete_ms or 0)
-        taken = Taken(chain.last, manifest, writer.stored_bytes)
+        taken = NewRestorePoint(chain.last, manifest, writer.stored_bytes)
         self.on_point(taken)
         return taken

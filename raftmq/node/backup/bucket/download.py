@@ -14,7 +14,7 @@ from raftmq.core.metadata.topics import TRANSACTIONS_TOPIC
 from raftmq.internal.v1.restore_point_pb2 import StoredBlock, StoredGroup
 from raftmq.node.backup import file_format
 from raftmq.node.backup.bucket.chain import read_contents
-from raftmq.node.backup.bucket.encoding import Key, part_of
+from raftmq.node.backup.bucket.encoding import Key, decode_block
 from raftmq.node.backup.bucket.layout import Point
 from raftmq.node.backup.bucket.objects import ChainObjects
 from raftmq.node.backup.file_format import DamagedBackup, FileEntry, Manifest, PartFile
@@ -78,7 +78,7 @@ async def download(
     for record in records:
         file = files[record.group] = _File(record, PartFile(directory, GroupId(record.group)), record.last_index)
         for frame in chain.states.pop(record.group):
-            file.add(part_of(frame))
+            file.add(decode_block(frame))
         blocks += [
             (block, file) for block in contents.logs[record.group] if not 0 < block.last_index < file.first_index
         ]
@@ -96,7 +96,7 @@ async def download(
     size = 0
     async with aclosing(objects.frames([block for block, _ in blocks])) as frames:
         async for at, frame in frames:
-            blocks[at][1].add(part_of(frame))
+            blocks[at][1].add(decode_block(frame))
             size += len(frame)
             on_progress(size)
     finished = tuple(file.finish() for file in files.values())

@@ -109,7 +109,7 @@ class ChainCodec:
             problem = "pass it with --key-file" if self._cipher is None else f"the key file has {self._key_id.hex()}"
             raise WrongKey(f"the restore point is encrypted with the key whose id is {key_id.hex()}: {problem}")
         try:
-            return RestorePoint.FromString(_decompressed(self.unseal(body[_HEADER.size :], name)))
+            return RestorePoint.FromString(_decompress_frame(self.unseal(body[_HEADER.size :], name)))
         except DecodeError as error:
             raise DamagedBackup(f"it cannot be decoded: {error}") from error
 
@@ -118,19 +118,19 @@ def digest_of(data: bytes) -> bytes:
     return blake2b(data, digest_size=_DIGEST_BYTES).digest()
 
 
-def frame_of(part: SnapshotPart) -> bytes:
+def compress_part(part: SnapshotPart) -> bytes:
     return zstandard.compress(encode_part(part).SerializeToString())
 
 
-def part_of(frame: bytes) -> SnapshotPart:
+def decode_block(frame: bytes) -> SnapshotPart:
     """Decode a block. Raises DamagedBackup."""
     try:
-        return decode_part(peer_pb2.SnapshotPart.FromString(_decompressed(frame)))
+        return decode_part(peer_pb2.SnapshotPart.FromString(_decompress_frame(frame)))
     except (DecodeError, MalformedFrame) as error:
         raise DamagedBackup(f"a block cannot be decoded: {error}") from error
 
 
-def _decompressed(frame: bytes) -> bytes:
+def _decompress_frame(frame: bytes) -> bytes:
     try:
         if not 0 <= zstandard.frame_content_size(frame) <= FRAME_BYTES_MAX:
             raise DamagedBackup("a compressed frame declares an invalid size")

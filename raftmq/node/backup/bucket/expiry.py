@@ -9,7 +9,7 @@ from raftmq.node.backup.bucket import layout
 from raftmq.node.backup.bucket.chain import read_contents
 from raftmq.node.backup.bucket.encoding import Key, WrongKey
 from raftmq.node.backup.bucket.layout import Point
-from raftmq.node.backup.bucket.objects import ChainObjects, pipelined, retried
+from raftmq.node.backup.bucket.objects import ChainObjects, map_pipelined, with_retries
 from raftmq.node.backup.file_format import DamagedBackup, LostRecords, Manifest
 from raftmq.node.object_store.interface import ObjectMissing, ObjectStore
 
@@ -76,19 +76,21 @@ class Expiry:
         if newest and (successor := _successor(keys, since_ms)) is not None:
             if (lost := await self._check(successor)) is None:
                 return []
-            chains -= {chain for chain, point in newest.items() if lost and await self._holds(point, lost)}
+            chains -= {
+                chain for chain, point in newest.items() if lost and await self._may_hold_lost_records(point, lost)
+            }
         if chains:
             chains -= _changed_chains(chains, set(keys).symmetric_difference(await self._list(history)))
         manifests, packs = deletion_order(keys, chains)
         for key in manifests:
-            await retried(partial(store.delete, key))
-        async for _ in pipelined(packs, lambda key: retried(partial(store.delete, key))):
+            await with_retries(partial(store.delete, key))
+        async for _ in map_pipelined(packs, lambda key: with_retries(partial(store.delete, key))):
             pass
         self._read_back = self._read_back if newest.keys() - chains else ""
         return sorted(chains)
 
     async def _list(self, history: str) -> list[str]:
-        return [info.key for info in await retried(lambda: self._store.list(layout.history_folder(history)))]
+        return [info.key for info in await with_retries(lambda: self._store.list(layout.history_folder(history)))]
 
     async def _check(self, successor: Point) -> tuple[LostRecords, ...] | None:
         """Read a restore point back, and return the records that it lacks, or None if it is unusable."""
@@ -107,7 +109,7 @@ class Expiry:
         self._read_back = successor.chain
         return Manifest.decode(contents.manifest.summary).lost
 
-    async def _holds(self, point: Point, lost: Sequence[LostRecords]) -> bool:
+    async def _may_hold_lost_records(self, point: Point, lost: Sequence[LostRecords]) -> bool:
         """Return whether an expired restore point may have the last copy of some lost records."""
         try:
             contents = await read_contents(ChainObjects(self._store, point.chain, self._key), point)

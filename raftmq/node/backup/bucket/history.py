@@ -12,12 +12,12 @@ from contextlib import suppress
 from raftmq.common.ids import CONTROLLER_GROUP
 from raftmq.errors import RaftmqError
 from raftmq.node.backup.bucket.chain import Chain
-from raftmq.node.backup.bucket.encoding import part_of
-from raftmq.node.backup.job import AT_ONCE, END_WITHIN_S, Source, each, entries_in
+from raftmq.node.backup.bucket.encoding import decode_block
+from raftmq.node.backup.job import AT_ONCE, END_WITHIN_S, BackupSource, decode_entries, for_each_limited
 from raftmq.node.io_interfaces import SnapshotEntries, SnapshotHead
 
 
-async def continues(source: Source, chain: Chain) -> bool:
+async def continues_chain(source: BackupSource, chain: Chain) -> bool:
     """Return False if a log of the cluster lacks the last entry that `chain` has of it. Raises RaftmqError.
 
     A log that cannot be read now, or that has removed this entry, proves nothing.
@@ -36,15 +36,15 @@ async def continues(source: Source, chain: Chain) -> bool:
         with suppress(RaftmqError, TimeoutError):
             async with asyncio.timeout(END_WITHIN_S):
                 data, start = await source.read_log(group, index, index)
-            return start > index or entries_in(data, group, index)[0].chain == checksum
+            return start > index or decode_entries(data, group, index)[0].chain == checksum
         return True
 
-    return all(await each(sorted(ends.keys() & stored.keys()), has_entry, AT_ONCE // 2))
+    return all(await for_each_limited(sorted(ends.keys() & stored.keys()), has_entry, AT_ONCE // 2))
 
 
 def _last_entry(group: int, state: list[bytes]) -> tuple[int, bytes]:
     """Return the index and the running checksum at which a stored state ends. That of the metadata includes its log."""
-    part = part_of(state[-1 if group == CONTROLLER_GROUP else 0])
+    part = decode_block(state[-1 if group == CONTROLLER_GROUP else 0])
     if isinstance(part, SnapshotHead):
         return part.meta.index, part.chain
     assert isinstance(part, SnapshotEntries)

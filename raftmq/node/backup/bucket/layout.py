@@ -145,7 +145,7 @@ def choose(
         raise NoBackup(f"there is no restore point {point_id!r}: 'raftmq restore --list' shows those that exist")
     candidates = [point for point in points if at_ms is None or point.ended_ms <= at_ms]
     if not candidates:
-        earliest = shown_time(min(point.ended_ms for point in points))
+        earliest = format_end_time(min(point.ended_ms for point in points))
         raise NoBackup(f"there is no restore point that old: the earliest time that can be restored is {earliest}")
     newest = list({point.history: point for point in candidates}.values())
     if len(newest) > len({point.cluster_id for point in newest}):
@@ -164,7 +164,7 @@ def choose(
     return newest[0]
 
 
-def shown_time(ended_ms: int) -> str:
+def format_end_time(ended_ms: int) -> str:
     """Format the end of a restore point. It is rounded up to the second, so that `choose` accepts the point at it."""
     return f"{_EPOCH + timedelta(seconds=-(-ended_ms // 1000)):%Y-%m-%dT%H:%M:%SZ}"
 

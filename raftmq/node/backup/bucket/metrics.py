@@ -37,7 +37,7 @@ class BackupMetrics(Collector):
 
 
 @contextmanager
-def serving(metrics: BackupMetrics, host: str, port: int) -> Iterator[None]:
+def serve_metrics(metrics: BackupMetrics, host: str, port: int) -> Iterator[None]:
     """Serve the metrics over HTTP. Raises OSError."""
     registry = CollectorRegistry()
     registry.register(metrics)

@@ -32,7 +32,7 @@ GAP_BYTES_MAX = 256 * 1024
 REQUESTS_AT_ONCE = 8
 
 
-async def retried(request: Callable[[], Awaitable[T]]) -> T:
+async def with_retries(request: Callable[[], Awaitable[T]]) -> T:
     """Repeat a request while the store is unavailable or returns damaged bytes, up to `ATTEMPTS` times."""
 
     async def attempt() -> T:
@@ -49,10 +49,10 @@ async def retried(request: Callable[[], Awaitable[T]]) -> T:
 
 async def list_points(store: ObjectStore, folder: str = layout.CHAINS) -> list[layout.Point]:
     """Return the restore points of all clusters, or those in one folder, oldest first."""
-    return layout.points_in(info.key for info in await retried(lambda: store.list(folder)))
+    return layout.points_in(info.key for info in await with_retries(lambda: store.list(folder)))
 
 
-async def pipelined(items: Iterable[T], request: Callable[[T], Awaitable[R]]) -> AsyncGenerator[R, None]:
+async def map_pipelined(items: Iterable[T], request: Callable[[T], Awaitable[R]]) -> AsyncGenerator[R, None]:
     """Yield the result of `request` for each item, in order, with up to `REQUESTS_AT_ONCE` calls in flight."""
     tasks = (asyncio.ensure_future(request(item)) for item in items)
     running = deque(islice(tasks, REQUESTS_AT_ONCE))
@@ -86,7 +86,7 @@ class ChainObjects:
             if not is_stored:
                 raise StoreUnavailable(f"{self.store.url}/{key} was acknowledged, but cannot be read back", key)
 
-        await retried(attempt)
+        await with_retries(attempt)
 
     async def mark_damaged(self) -> None:
         """Keep backups from extending the chain, and from deleting older chains in its favour."""
@@ -110,7 +110,7 @@ class ChainObjects:
                 lambda data: [(at, self._frame(blocks[at], data, start)) for at in run],
             )
 
-        async with aclosing(pipelined(_runs(blocks), read)) as runs:
+        async with aclosing(map_pipelined(_group_into_ranges(blocks), read)) as runs:
             async for frames in runs:
                 for frame in frames:
                     yield frame
@@ -130,14 +130,14 @@ class ChainObjects:
         except ValueError as error:
             raise DamagedBackup(f"a manifest in {self.store.url}/{self.chain} is invalid: {error}") from error
         try:
-            return await retried(attempt)
+            return await with_retries(attempt)
         except ObjectMissing as error:
             raise DamagedBackup(f"{self.store.url}/{key} is missing") from error
         except DamagedBackup as error:
             raise DamagedBackup(f"{self.store.url}/{key}: {error}") from error
 
 
-def _runs(blocks: Sequence[StoredBlock]) -> Iterator[list[int]]:
+def _group_into_ranges(blocks: Sequence[StoredBlock]) -> Iterator[list[int]]:
     """Group the positions of blocks that one ranged request can read."""
     run: list[int] = []
     for at in sorted(range(len(blocks)), key=lambda at: (blocks[at].pack, blocks[at].offset)):

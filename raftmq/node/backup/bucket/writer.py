@@ -13,7 +13,7 @@ from raftmq.core.records.log_entry import LogEntry
 from raftmq.internal.v1.restore_point_pb2 import RestorePoint, StoredBlock, StoredGroup, StoredTail
 from raftmq.node.backup.bucket import layout
 from raftmq.node.backup.bucket.chain import Chain, Contents, read_contents
-from raftmq.node.backup.bucket.encoding import digest_of, frame_of, part_of
+from raftmq.node.backup.bucket.encoding import compress_part, decode_block, digest_of
 from raftmq.node.backup.bucket.layout import Point
 from raftmq.node.backup.bucket.objects import ChainObjects
 from raftmq.node.backup.file_format import DamagedBackup, FileEntry, LostRecords, Manifest
@@ -84,17 +84,17 @@ class _Copy:
             self.record.first_index = part.raft_start
         if self.record.group != CONTROLLER_GROUP and isinstance(part, SnapshotEntries | SnapshotSegment):
             last_index = part.entries[-1].index if isinstance(part, SnapshotEntries) else 0
-            self.record.log.append(await self._packs.add(frame_of(part), last_index))
+            self.record.log.append(await self._packs.add(compress_part(part), last_index))
         else:
-            self.state.append(frame_of(part))
+            self.state.append(compress_part(part))
 
     def _end_block(self) -> None:
         if self._rows:
-            self.state.append(frame_of(SnapshotState(tuple(self._rows))))
+            self.state.append(compress_part(SnapshotState(tuple(self._rows))))
             self._rows.clear()
 
     def parts(self) -> Iterator[SnapshotPart]:
-        return map(part_of, self.state)
+        return map(decode_block, self.state)
 
     def finish(self, topic: str, partition: int, last_index: int) -> FileEntry:
         self.record.topic, self.record.partition, self.record.last_index = topic, partition, last_index
@@ -115,7 +115,7 @@ class _EarlierCopy:
 
     @cached_property
     def head(self) -> SnapshotHead:
-        head = part_of(self._state[0])
+        head = decode_block(self._state[0])
         assert isinstance(head, SnapshotHead)
         return head
 
@@ -149,7 +149,7 @@ class PointWriter:
     def begin(self) -> None:
         pass
 
-    def earlier(self, group: GroupId) -> _EarlierCopy | None:
+    def earlier_copy(self, group: GroupId) -> _EarlierCopy | None:
         record = self._chain.groups.get(group)
         return (
             None if record is None else _EarlierCopy(self, record, self._chain.states[group], self._chain.lost[group])

@@ -62,7 +62,7 @@ class ChannelState:
     consumers: list[ConsumerState]
 
 
-class Source(NamedTuple):
+class ConsumedSource(NamedTuple):
     """The topic, and the consumer group or work queue (queue group), that a request consumes from.
 
     `worker` is set only for a queue. `partition` is None if the request accepts any partition.
@@ -98,8 +98,8 @@ class ClientActivity:
         self.now = asyncio.get_running_loop().time
         self.connected_s = self.now()
         self._sampled = (self.connected_s, 0, 0)
-        self._sources: dict[Source, _Use] = {}
-        self._fetching: Sequence[Source] = ()
+        self._sources: dict[ConsumedSource, _Use] = {}
+        self._fetching: Sequence[ConsumedSource] = ()
         self._extended_s = 0.0
         """When a lease was last extended. That keeps all workers of the connection from being forgotten."""
 
@@ -123,7 +123,7 @@ class ClientActivity:
 
     # -- observing ---------------------------------------------------------------------------------------------------
 
-    def begin(self, request: Any) -> Source | None:
+    def begin(self, request: Any) -> ConsumedSource | None:
         """Count a request in the connection's statistics, and return what it consumes from, if anything.
 
         Pass the result to ``end`` when the call or stream has ended.
@@ -149,7 +149,7 @@ class ClientActivity:
         use.in_flight += 1
         return source
 
-    def end(self, source: Source | None) -> None:
+    def end(self, source: ConsumedSource | None) -> None:
         """Record that a request which consumes from the topic or queue `source` has finished. Stop tracking that source
         if it has no other request in flight and has never had a successful response.
         """
@@ -159,7 +159,7 @@ class ClientActivity:
             if not use.in_flight and not use.last_s:
                 del self._sources[source]
 
-    def responded(self, source: Source | None, response: Any) -> None:
+    def note_response(self, source: ConsumedSource | None, response: Any) -> None:
         """Count a successful response, or one message of a stream, in the connection's statistics."""
         if source is not None:
             self._sources[source].last_s = self.now()
@@ -176,7 +176,7 @@ class ClientActivity:
                 read = source._replace(topic=response.next.topic, partition=response.next.partition)
                 self._sources.setdefault(read, _Use(0.0)).last_s = self.now()
 
-    def begin_fetch(self, sources: Sequence[Source]) -> None:
+    def begin_fetch(self, sources: Sequence[ConsumedSource]) -> None:
         """Record that a request for many partitions is in flight until ``end_fetch``. The client must be allowed to
         read them, and only one such request may be in flight.
         """
@@ -238,7 +238,7 @@ class ClientActivity:
         return (state for state in states.values() if state.topic)
 
 
-def _source(request: Any) -> Source | None:
+def _source(request: Any) -> ConsumedSource | None:
     kind = type(request)
     if kind is queue_pb2.WorkRequest or kind is broker_pb2.SubscribeRequest:
         if not request.HasField("subscription"):
@@ -246,10 +246,10 @@ def _source(request: Any) -> Source | None:
         request = request.subscription
         kind = type(request)
     if kind is groups_pb2.PollRequest:
-        return Source("", request.group, None, None)  # only the response names a topic
+        return ConsumedSource("", request.group, None, None)  # only the response names a topic
     if kind is queue_pb2.ReceiveRequest:
         partition = request.partition if request.HasField("partition") else None
-        return Source(request.topic, request.group, request.worker, partition)
+        return ConsumedSource(request.topic, request.group, request.worker, partition)
     if kind is broker_pb2.FetchRequest or kind is broker_pb2.Subscription:
-        return Source(request.topic, "", None, request.partition)
+        return ConsumedSource(request.topic, "", None, request.partition)
     return None

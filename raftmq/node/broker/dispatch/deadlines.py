@@ -45,7 +45,7 @@ class CallContext:
     """Whether the call may wait for a leader. A pipelined request must not, or later ones would overtake it."""
 
     @classmethod
-    def starting(
+    def for_new_call(
         cls, work_ms: int, caller: Caller, *, forwarded: bool = False, wait_for_leader: bool = True
     ) -> CallContext:
         """Create the context of a new call whose deadline is `work_ms` from now."""
@@ -56,7 +56,7 @@ class CallContext:
         """The time left until the deadline, at least 0."""
         return max(0, int((self.deadline - asyncio.get_running_loop().time()) * 1000))
 
-    def within(self, limit_ms: int) -> int:
+    def cap_to_remaining(self, limit_ms: int) -> int:
         """Return `limit_ms` capped at the remaining time, but at least 1."""
         return max(1, min(limit_ms, self.remaining_ms))
 
@@ -64,7 +64,7 @@ class CallContext:
         """Return how long the call may wait for records or messages, up to `most`, and still respond in time."""
         return min(most, max(0, self.remaining_ms - RESERVE_MS))
 
-    def narrowed(self, limit_ms: int) -> CallContext:
+    def with_time_limit(self, limit_ms: int) -> CallContext:
         """Return this context with its deadline at most `limit_ms` from now."""
         latest = asyncio.get_running_loop().time() + limit_ms / 1000
         return (

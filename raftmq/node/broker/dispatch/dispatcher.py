@@ -17,7 +17,7 @@ from google.protobuf.message import Message
 from raftmq.common import rpc_methods
 from raftmq.common.aligned_timers import next_turn
 from raftmq.common.auth.authentication import Authenticator
-from raftmq.common.auth.permissions import Sees, everything
+from raftmq.common.auth.permissions import Sees, allow_everything
 from raftmq.common.auth.principals import Caller
 from raftmq.common.ids import CONTROLLER_GROUP, GroupId, NodeId, Term
 from raftmq.common.rpc import AnyMethod, AnyRpc, Method, RequestT, ResponseT
@@ -57,13 +57,13 @@ from raftmq.node.broker.dispatch.routing import Forwarder, may_route_again, rout
 from raftmq.node.broker.dispatch.streaming_rpc import Send, Stream
 from raftmq.node.broker.security.authentication_policy import Admission
 from raftmq.node.broker.security.quotas import Allowance, Quotas
-from raftmq.node.broker.security.redaction import retelling
+from raftmq.node.broker.security.redaction import with_redaction
 from raftmq.node.controller.controller import Controller
 from raftmq.node.controller.unused_topics import Readers
 from raftmq.node.partition.leader.append import Done
 from raftmq.node.partition.local_partitions import LocalPartitions
 from raftmq.node.replica.local_replicas import LocalReplicas
-from raftmq.node.replica.membership import SILENT_AFTER_MS, missing, no_leader
+from raftmq.node.replica.membership import SILENT_AFTER_MS, no_leader_error, nodes_missing_for_quorum
 from raftmq.node.scheduling.memory_budget import MemoryBudget
 from raftmq.node.scheduling.scheduler import Scheduler
 
@@ -146,15 +146,15 @@ class CallDispatcher:
             raise Unimplemented(f"this node has no method {name[:100]}")
         method = entry.method
         request = parse_request(method.request, data)
-        context = CallContext.starting(answer_within_ms(remaining_ms), caller, forwarded=forwarded)
+        context = CallContext.for_new_call(answer_within_ms(remaining_ms), caller, forwarded=forwarded)
         if context.remaining_ms == 0:
             raise DeadlineExceeded(
                 "the call's deadline had already passed when it arrived", outcome=Outcome.NOT_APPLIED
             )
-        answer: Awaitable[Answer] = _in_time(method, context, self._call(method, request, data, context))
-        if self.authorizer is not None and self.authorizer.notes(method, forwarded=forwarded):
-            answer = self.authorizer.noted(method, request, caller, answer)
-        response = await (answer if activity is None else _observed(method, request, answer, activity))
+        answer: Awaitable[Answer] = _await_with_deadline(method, context, self._call(method, request, data, context))
+        if self.authorizer is not None and self.authorizer.is_audited(method, forwarded=forwarded):
+            answer = self.authorizer.audit_call(method, request, caller, answer)
+        response = await (answer if activity is None else _record_activity(method, request, answer, activity))
         return response if isinstance(response, bytes) else response.SerializeToString()
 
     async def _call(
@@ -192,7 +192,7 @@ class CallDispatcher:
                         f"the request is for node {responders.node}, but it reached node {self._controller.node_id}"
                     )
                 return await self._forward_to(responders.node, method, data or request.SerializeToString(), context)
-            context = context.narrowed(responders.limit_ms)
+            context = context.with_time_limit(responders.limit_ms)
             if isinstance(responders, FanOut):
                 return await self._fan_out(method, responders, context, retry)
             target = responders
@@ -212,7 +212,7 @@ class CallDispatcher:
                 if not (waits and may_route_again(error, reads=method.reads)):
                     raise
                 if self.has_lost_quorum(target.group):  # the client may find it through another node
-                    raise self._leaderless(target.group) from None
+                    raise self._no_leader_error(target.group) from None
                 retry = retry or self.leader_retry(context)
                 await retry.wait_after(error)
                 if target.reroute is not None:
@@ -235,7 +235,7 @@ class CallDispatcher:
         """Make one attempt to handle or forward the request, using the currently known leader."""
         if self._replicas.leads(target.group):
             return await self._handle(method, request, context)
-        if target.any_replica and self._local_partitions.follows(target.group):
+        if target.any_replica and self._local_partitions.is_in_sync_follower(target.group):
             try:
                 return await self._handle(method, request, context)
             except (NotReady, NotLeader):
@@ -245,7 +245,7 @@ class CallDispatcher:
             leader=self._leader(target),
             no_forward=target.no_forward,
             forwarded=context.forwarded,
-            leaderless=partial(self._leaderless, target.group),
+            leaderless=partial(self._no_leader_error, target.group),
         )
         body = request.SerializeToString() if target.amended or data is None else data
         answer = await self._forward_to(node, method, body, context, target.group)
@@ -255,25 +255,27 @@ class CallDispatcher:
 
     async def _as_reader(self, entry: MethodHandler, request: Any, context: CallContext) -> Message:
         topic = request.topic
-        self.readers.came(topic)
+        self.readers.note_reader_joined(topic)
         try:
             answer: Message = await entry.handler(request, context)
         finally:
-            self.readers.went(topic)
+            self.readers.note_reader_left(topic)
         return answer
 
     def _handle(self, method: AnyMethod, request: Message, context: CallContext) -> Awaitable[Message]:
         entry = self.methods[method.path]
         answer = self._as_reader(entry, request, context) if method.uses_topic else entry.handler(request, context)
-        if self.authorizer is None or not self.authorizer.inspects(method):
+        if self.authorizer is None or not self.authorizer.filters_responses(method):
             return answer
-        return self.authorizer.answer(method, request, context.caller, answer)
+        return self.authorizer.filter_response(method, request, context.caller, answer)
 
     async def _forward_to(
         self, node: NodeId, method: AnyMethod, body: bytes, context: CallContext, group: GroupId | None = None
     ) -> bytes:
         def forward() -> Awaitable[bytes]:
-            return self._forwarder(node, method.path, body, context.within(context.remaining_ms), context.caller)
+            return self._forwarder(
+                node, method.path, body, context.cap_to_remaining(context.remaining_ms), context.caller
+            )
 
         try:
             if method.fetches:
@@ -293,16 +295,16 @@ class CallDispatcher:
     def has_lost_quorum(self, group: GroupId) -> bool:
         """Return whether this node has not heard a majority of `group` for longer than an election takes."""
         has_lost = self._replicas.has_lost
-        return bool(missing(self._voters(group), lambda node: has_lost(node, SILENT_AFTER_MS)))
+        return bool(nodes_missing_for_quorum(self._voters(group), lambda node: has_lost(node, SILENT_AFTER_MS)))
 
-    def _leaderless(self, group: GroupId) -> NoLeader:
+    def _no_leader_error(self, group: GroupId) -> NoLeader:
         """Return the error that explains why the Raft group `group` has no leader, as far as this node can tell."""
         topic_and_partition = self._controller.image.partition(group)
         what = "the controller" if group == CONTROLLER_GROUP else "the partition"
         what = (
             what if topic_and_partition is None else f"{topic_and_partition[0].name}/{topic_and_partition[1].partition}"
         )
-        return no_leader(what, self._voters(group), self._controller.node_silence_ms)
+        return no_leader_error(what, self._voters(group), self._controller.node_silence_ms)
 
     def _leader(self, target: Target) -> tuple[NodeId, Term] | None:
         if target.group == CONTROLLER_GROUP:
@@ -325,20 +327,20 @@ class CallDispatcher:
         """Return the name of a topic, or the empty string if this node knows none with this id."""
         return self._controller.image.topic_names.get(topic_id, "")
 
-    def admits(self, caller: Caller) -> bool:
+    def is_admitted(self, caller: Caller) -> bool:
         """Return whether `caller` may call methods other than login. Check this before any costly work on a request."""
-        return self._admission.admits(caller)
+        return self._admission.is_admitted(caller)
 
-    def sees(self, caller: Caller) -> Sees:
+    def visibility_filter(self, caller: Caller) -> Sees:
         """Return a predicate for the resources that `caller` may see.
 
         Counts and messages that name resources must apply it.
         """
-        return everything if self.authorizer is None else self.authorizer.sees(caller)
+        return allow_everything if self.authorizer is None else self.authorizer.visibility_filter(caller)
 
-    def trusts(self, method: AnyRpc, caller: Caller) -> bool:
+    def may_open_stream(self, method: AnyRpc, caller: Caller) -> bool:
         """Return whether `caller` is authorized to use the streaming `method` on at least one resource."""
-        return self._admission.trusts(method, caller)
+        return self._admission.may_open_stream(method, caller)
 
     @property
     def checks_callers(self) -> bool:
@@ -463,7 +465,7 @@ class CallDispatcher:
 
         `on_routed` is called once its destination is known, which may take a wait for metadata.
         """
-        answer = await _in_time(method, context, self._call(method, request, None, context, on_routed))
+        answer = await _await_with_deadline(method, context, self._call(method, request, None, context, on_routed))
         return method.response.FromString(answer) if isinstance(answer, bytes) else cast("ResponseT", answer)
 
     async def answer(
@@ -472,7 +474,7 @@ class CallDispatcher:
         """Handle or forward a request whose destination, `responders`, has already been determined, and return the
         response.
         """
-        answer = await _in_time(method, context, self._answer(method, request, None, responders, context))
+        answer = await _await_with_deadline(method, context, self._answer(method, request, None, responders, context))
         return method.response.FromString(answer) if isinstance(answer, bytes) else cast("ResponseT", answer)
 
     async def fan_out(self, method: AnyMethod, plan: FanOut, context: CallContext) -> Any:
@@ -498,8 +500,8 @@ class CallDispatcher:
         if begin is None or not isinstance(responders, Target) or not self._replicas.leads(responders.group):
             return False
         if self.authorizer is not None:
-            settle = retelling(settle, self.sees(context.caller))
-        return begin(request, context.narrowed(responders.limit_ms), settle)
+            settle = with_redaction(settle, self.visibility_filter(context.caller))
+        return begin(request, context.with_time_limit(responders.limit_ms), settle)
 
     def begin_append(self, append: CheckedAppend, caller: Caller, done: Done) -> bool:
         """Authorize `append` as a Produce request, and start it if this node leads the partition and need not wait.
@@ -514,20 +516,22 @@ class CallDispatcher:
         return LeaderRetry(context, self._rng)
 
 
-async def _observed(method: AnyMethod, request: Message, answer: Awaitable[Answer], activity: ClientActivity) -> Answer:
+async def _record_activity(
+    method: AnyMethod, request: Message, answer: Awaitable[Answer], activity: ClientActivity
+) -> Answer:
     """Await `answer`, and record the call in the activity of the client's connection."""
     source = activity.begin(request)
     try:
         response = await answer
         if method.response in DELIVERING:
             parsed = method.response.FromString(response) if isinstance(response, bytes) else response
-            activity.responded(source, parsed)
+            activity.note_response(source, parsed)
         return response
     finally:
         activity.end(source)
 
 
-async def _in_time(method: AnyMethod, context: CallContext, answer: Awaitable[Answer]) -> Answer:
+async def _await_with_deadline(method: AnyMethod, context: CallContext, answer: Awaitable[Answer]) -> Answer:
     """Await `answer`, raising DeadlineExceeded if it overruns the deadline."""
     try:
         async with asyncio.timeout_at(context.deadline + BACKSTOP_MS / 1000) as backstop:

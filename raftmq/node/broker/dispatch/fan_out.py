@@ -8,7 +8,7 @@
 - **Deadlines**: all requests share the call's deadline. None outlives the call.
 - **Errors**: each request ends with a response or a RaftmqError, and ``merge`` sees both. Two rules cover all methods:
   either the response must be complete (``complete``, with ``until=is_error``: the first error ends the call), or it
-  reports errors partition by partition, and the call fails only if every request has failed (``partial``).
+  reports errors partition by partition, and the call fails only if every request has failed (``partial_results``).
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ Answers = Sequence[tuple[Request, Response | RaftmqError]]
 """Requests paired with their responses or errors, in request order."""
 
 
-def never(_answer: object) -> bool:
+def never_stop(_answer: object) -> bool:
     """The default stop condition of a fan-out. It always returns False, so that every response is awaited."""
     return False
 
@@ -39,7 +39,7 @@ async def fan_out(
     requests: Sequence[Request],
     ask: Callable[[Request], Awaitable[Response]],
     merge: Callable[[Answers[Request, Response]], Merged],
-    until: Callable[[Response | RaftmqError], bool] = never,
+    until: Callable[[Response | RaftmqError], bool] = never_stop,
 ) -> Merged:
     """Send all `requests` concurrently and merge the results.
 
@@ -70,7 +70,7 @@ async def fan_out(
     )
 
 
-def answered(answers: Answers[Request, Response]) -> list[Response]:
+def successful_responses(answers: Answers[Request, Response]) -> list[Response]:
     """Return the responses, omitting the requests that failed."""
     return [answer for _, answer in answers if not isinstance(answer, RaftmqError)]
 
@@ -85,7 +85,7 @@ def complete(answers: Answers[Request, Response]) -> list[Response]:
     return responses
 
 
-def partial(answers: Answers[Request, Response]) -> Answers[Request, Response]:
+def partial_results(answers: Answers[Request, Response]) -> Answers[Request, Response]:
     """Return all results of a fan-out, including errors, or raise if every request failed.
 
     The raised error has the combined outcome of all requests, so that a caller that retries does not wrongly assume

@@ -12,7 +12,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Hashable
 
 from raftmq.node.scheduling.memory_budget import UNCOUNTED_BYTES, MemoryBudget, Purpose, Reservation
-from raftmq.node.scheduling.scheduler import Flow, must_pause, pause, promptly
+from raftmq.node.scheduling.scheduler import Flow, await_with_priority, must_pause, pause
 
 RESERVED_S = 0.5
 """A call without a response after this time is taken to wait for records, and releases its reservation."""
@@ -57,10 +57,10 @@ def count_until_sent(budget: MemoryBudget, flow: Flow, response: bytes) -> None:
 
 async def _forward_into(memory: Reservation, size: int, forward: Callable[[], Awaitable[bytes]]) -> bytes:
     if not size:
-        return await promptly(forward())
+        return await await_with_priority(forward())
     await memory.acquire(size)
     timer = asyncio.get_running_loop().call_later(RESERVED_S, memory.release)
     try:
-        return await promptly(forward())
+        return await await_with_priority(forward())
     finally:
         timer.cancel()

@@ -16,13 +16,13 @@ from grpc_reflection.v1alpha import reflection as grpc_reflection
 from raftmq.common import rpc_methods
 from raftmq.common.auth.sessions import TOKEN_BYTES_MAX
 from raftmq.common.rpc import AnyMethod, services
-from raftmq.node.background_tasks import supervised
+from raftmq.node.background_tasks import start_supervised
 from raftmq.node.broker.dispatch.advertised_addresses import AddressOf, with_addresses
 from raftmq.node.broker.dispatch.connection_table import ConnectionTable, GrpcActivity
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
 from raftmq.node.broker.dispatch.method_table import StreamHandler
 from raftmq.node.broker.dispatch.overload import THROTTLED_PER_S, reject_if_overloaded, work_class_of
-from raftmq.node.broker.security.identity import Client, Identification
+from raftmq.node.broker.security.identity import ClientIdentity, Identification
 from raftmq.node.broker.security.quotas import Allowance
 from raftmq.node.net.bind import Listener
 from raftmq.node.net.call_queue import leave_window
@@ -30,7 +30,7 @@ from raftmq.node.net.call_slots import WAITING_FACTOR
 from raftmq.node.net.grpc_acceptors import Acceptors
 from raftmq.node.net.interceptor import (
     ANONYMOUS,
-    Admitted,
+    AdmittedCaller,
     Behaviour,
     CallCounts,
     CallInterceptor,
@@ -68,7 +68,7 @@ class Health(health_pb2_grpc.HealthServicer):  # type: ignore[misc]  # it has no
         self._changed = asyncio.Event()
         connections.on_rejection_changed.append(self._wake_watchers)
 
-    def leave(self) -> None:
+    def report_not_serving(self) -> None:
         """Answer all further health checks with NOT_SERVING. This is idempotent."""
         self._is_leaving = True
         self._wake_watchers()
@@ -76,7 +76,7 @@ class Health(health_pb2_grpc.HealthServicer):  # type: ignore[misc]  # it has no
     def end(self) -> None:
         """Close all health Watch streams, which would otherwise stay open forever. This is idempotent."""
         self._has_ended = True
-        self.leave()
+        self.report_not_serving()
 
     async def Check(self, request: health_pb2.HealthCheckRequest, context: Context) -> health_pb2.HealthCheckResponse:
         if request.service not in self._services:
@@ -107,7 +107,7 @@ class Health(health_pb2_grpc.HealthServicer):  # type: ignore[misc]  # it has no
         self._changed.clear()
 
 
-_client: ContextVar[Client] = ContextVar("client")
+_client: ContextVar[ClientIdentity] = ContextVar("client")
 """The client of the current call."""
 RESPONSE_COPIES = 2
 """An unsent response is in memory as bytes, and in gRPC's buffer."""
@@ -226,12 +226,12 @@ class ClientServer:
         port = await self._listener.start(server)
         self._server = server
         self._acceptors.start(server, registered)
-        self._watch = supervised(self._dispatcher.watch_callers(), "callers-of-streams")
+        self._watch = start_supervised(self._dispatcher.watch_callers(), "callers-of-streams")
         return port
 
-    def leave(self) -> None:
+    def announce_shutdown(self) -> None:
         """Keep serving, but answer health checks with NOT_SERVING because the node will stop. This is idempotent."""
-        self._health.leave()
+        self._health.report_not_serving()
 
     async def stop(self, grace_s: float | None) -> None:
         """Stop accepting calls, give in-flight calls `grace_s` seconds, then cancel them. Idempotent.
@@ -253,16 +253,16 @@ class ClientServer:
 
     # -- call handlers -----------------------------------------------------------------------------------------------
 
-    async def _admit(self, name: str, context: Context) -> Admitted:
+    async def _admit(self, name: str, context: Context) -> AdmittedCaller:
         """Identify the caller before any of the request is read."""
         entry = self._dispatcher.methods.get(name) or self._dispatcher.streams.get(name)
         if entry is None:
             return ANONYMOUS  # health and reflection
-        client = await self._identification.client(context)
-        if not self._dispatcher.admits(client.caller):
+        client = await self._identification.identify_client(context)
+        if not self._dispatcher.is_admitted(client.caller):
             self._dispatcher.check(entry.method, None, client.caller)
         _client.set(client)
-        return Admitted(client.quota, self._dispatcher.trusts(entry.method, client.caller))
+        return AdmittedCaller(client.quota, self._dispatcher.may_open_stream(entry.method, client.caller))
 
     def _add_handlers(self, server: aio.Server) -> dict[str, Handler]:
         """Add the handlers without serializers, so that a request stays bytes and can be forwarded unchanged.
@@ -274,7 +274,7 @@ class ClientServer:
             path: grpc.unary_unary_rpc_method_handler(self._behaviour(entry.method))
             for path, entry in self._dispatcher.methods.items()
         } | {
-            path: grpc.stream_stream_rpc_method_handler(self._streaming(stream))
+            path: grpc.stream_stream_rpc_method_handler(self._streaming_handler(stream))
             for path, stream in self._dispatcher.streams.items()
         }
         for path, handler in handlers.items():
@@ -329,7 +329,7 @@ class ClientServer:
         if method.reads and method.fetches and client.authorization:
             await self._identification.check(client)  # the user may have been deleted meanwhile
         if dispatcher.quotas.active:
-            dispatcher.quotas.answered(client.quota, method, len(response))
+            dispatcher.quotas.charge_response(client.quota, method, len(response))
         return response
 
     def _dispatch(
@@ -339,7 +339,7 @@ class ClientServer:
         remaining_ms = None if remaining_s is None else remaining_s * 1000
         return self._dispatcher.serve(method.path, request, remaining_ms, _client.get().caller, activity=activity)
 
-    def _streaming(self, entry: StreamHandler) -> Behaviour:
+    def _streaming_handler(self, entry: StreamHandler) -> Behaviour:
         method = entry.method
         dispatcher = self._dispatcher
         budget = self._budget
@@ -354,7 +354,7 @@ class ClientServer:
 
             async def send(response: bytes) -> None:
                 if quotas.active:  # A client that has read the response may cancel the call before the write returns.
-                    quotas.answered(quota_principal, method, len(response))
+                    quotas.charge_response(quota_principal, method, len(response))
                 if len(response) <= UNCOUNTED_BYTES:
                     await context.write(response)
                 else:
@@ -365,7 +365,7 @@ class ClientServer:
                     await quotas.wait_for_quota(quota_principal, method)
 
             if not entry.refuses:
-                requests = quotas.paced(requests, quota_principal, method)
+                requests = quotas.throttle_stream(requests, quota_principal, method)
             allowance = Allowance(quotas, budget, quota_principal, method)
             try:
                 with dispatcher.connections.grpc_call(context, client) as activity:

@@ -23,7 +23,7 @@ class LeaderWatch:
         self._replicas = replicas
         self._waiting: dict[asyncio.Timeout, tuple[GroupId, tuple[NodeId, Term] | None]] = {}
 
-    async def unless_replaced(self, group: GroupId, answer: Awaitable[T]) -> T:
+    async def await_unless_replaced(self, group: GroupId, answer: Awaitable[T]) -> T:
         """Await `answer` from the leader of the Raft group `group`. Raises Unavailable (outcome unknown) if that leader
         is replaced.
         """
@@ -37,7 +37,7 @@ class LeaderWatch:
         except TimeoutError:
             raise Unavailable("the leader was replaced before it answered", outcome=Outcome.UNKNOWN) from None
 
-    def look(self) -> None:
+    def check_leaders(self) -> None:
         """Time out the calls that wait for a replaced leader. Call this whenever leaders may have changed."""
         for waiting, (group, asked) in list(self._waiting.items()):
             leader = self._replicas.leader_of(group)

@@ -14,7 +14,7 @@ from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.ids import CONTROLLER_GROUP, GroupId, NodeId
 from raftmq.common.rpc import AnyMethod, Method, RequestT, ResponseT, StreamMethod, full_name, services
 from raftmq.node.broker.dispatch.deadlines import CallContext
-from raftmq.node.broker.dispatch.fan_out import MergeAnswers, never
+from raftmq.node.broker.dispatch.fan_out import MergeAnswers, never_stop
 from raftmq.node.broker.dispatch.request_validation import expect_named
 
 
@@ -57,7 +57,7 @@ class FanOut:
     requests: Sequence[SubRequest]
     merge: MergeAnswers
     limit_ms: int
-    until: Callable[[Any], bool] = never
+    until: Callable[[Any], bool] = never_stop
 
 
 @frozen
@@ -101,7 +101,7 @@ DECISION_LIMIT_MS = 10_000
 """Default time limit for a call to the controller leader."""
 
 
-def by_controller(
+def controller_handler(
     method: Method[RequestT, ResponseT],
     handler: Callable[[RequestT, CallContext], Awaitable[ResponseT]],
     limit_ms: int | Callable[[RequestT], int] = DECISION_LIMIT_MS,

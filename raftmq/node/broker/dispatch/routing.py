@@ -90,19 +90,21 @@ class Forwarder:
         transport's error with outcome UNKNOWN.
         """
         try:
-            return await self._ask(node, method, request, remaining_ms, caller)
+            return await self._forward_once(node, method, request, remaining_ms, caller)
         except PreconditionFailed as error:
             if error.field != REMOVED_FIELD:
                 raise
             # That error is meant for this node's operator. The client should fail over to another node.
             raise NotReady(f"this node cannot forward calls to other nodes: {error.message}") from None
 
-    async def _ask(self, node: NodeId, method: str, request: bytes, remaining_ms: int, caller: Caller) -> bytes:
+    async def _forward_once(
+        self, node: NodeId, method: str, request: bytes, remaining_ms: int, caller: Caller
+    ) -> bytes:
         try:
             return await self._forward(node, method, request, remaining_ms, caller)
         except ConnectionError as error:
             raise Unavailable(f"node {node} cannot be reached: {error}") from None
 
-    async def own(self, node: NodeId, method: str, request: bytes, remaining_ms: int) -> bytes:
+    async def forward_own_call(self, node: NodeId, method: str, request: bytes, remaining_ms: int) -> bytes:
         """Forward a call that this node makes on its own behalf."""
-        return await self._ask(node, method, request, remaining_ms, NODE)
+        return await self._forward_once(node, method, request, remaining_ms, NODE)

@@ -15,9 +15,9 @@ from google.protobuf.message import Message
 from raftmq.common.auth.principals import Caller
 from raftmq.common.rpc import StreamMethod
 from raftmq.core.records.protobuf_wire import parse_request
-from raftmq.node.broker.dispatch.client_activity import ClientActivity, Source
+from raftmq.node.broker.dispatch.client_activity import ClientActivity, ConsumedSource
 from raftmq.node.broker.security.quotas import Allowance
-from raftmq.node.net.interceptor import CallCounts, told
+from raftmq.node.net.interceptor import CallCounts, to_client_error
 from raftmq.v1 import types_pb2
 
 T = TypeVar("T")
@@ -63,7 +63,7 @@ class Stream:
         self._send = send
         self._activity = activity
         self._counts = counts
-        self._source: Source | None = None
+        self._source: ConsumedSource | None = None
         self._ended: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
     async def requests(self) -> AsyncIterator[Any]:
@@ -78,12 +78,12 @@ class Stream:
 
     async def send(self, response: Message) -> None:
         if self._activity is not None:
-            self._activity.responded(self._source, response)
+            self._activity.note_response(self._source, response)
         await self._send(response.SerializeToString())
 
     def report(self, error: Exception) -> types_pb2.Error:
         """Count one request that failed without ending the stream as a failed call, and return its error message."""
-        message = told(self.name, error)
+        message = to_client_error(self.name, error)
         if self._counts is not None:
             self._counts.add(self.name, message.reason)
         return message
@@ -99,7 +99,7 @@ class Stream:
         if not task.cancelled() and (error := task.exception()) is not None:
             self.end(error if isinstance(error, Exception) else RuntimeError(repr(error)))
 
-    async def unless_ended(self, work: Coroutine[Any, Any, T]) -> T:
+    async def await_unless_ended(self, work: Coroutine[Any, Any, T]) -> T:
         """Await `work`. If the stream is ended first, cancel `work` and raise the stream's error."""
         task = asyncio.ensure_future(work)
         task.add_done_callback(_retrieve_error)
@@ -181,7 +181,7 @@ class Credit:
         self._closed = True
         self._changed.set()
 
-    async def positive(self) -> bool:
+    async def wait_for_credit(self) -> bool:
         """Wait until there is credit to send, and return True. Return False if the credit is used up and closed."""
         while not self.is_positive:
             if self._closed:

@@ -63,7 +63,7 @@ class FailbackMethods:
     async def describe(
         self, request: mirrors_pb2.DescribeLineageRequest, context: CallContext
     ) -> mirrors_pb2.DescribeLineageResponse:
-        await self._view.replicas.barrier(CONTROLLER_GROUP, context.within(LIMIT_MS))
+        await self._view.replicas.barrier(CONTROLLER_GROUP, context.cap_to_remaining(LIMIT_MS))
         topic = self._view.topic(request.topic)
         return mirrors_pb2.DescribeLineageResponse(
             header=self._view.controller_header(),
@@ -113,12 +113,12 @@ class FailbackMethods:
         group = self._view.partition(topic, request.partition).group
         expect_epoch(topic, request.epoch)
         self._view.expect_version(FAILBACK)
-        await self._partitions.until_serving(group, context)
+        await self._partitions.wait_until_serving(group, context)
         leader = self._partitions.leader(group)
         applied = self._partitions.propose(group, DemoteCommand(request.epoch))
-        leader.demotion_proposed(request.epoch)
+        leader.note_demotion_proposed(request.epoch)
         await applied
-        if not leader.applied.is_demoted:
+        if not leader.applied_state.is_demoted:
             raise MirrorFenced(f"the promotion of topic {topic.name} has begun, and must be finished first")
         if not leader.is_settled():
             raise NotReady(
@@ -134,6 +134,6 @@ class FailbackMethods:
             request.mirror_source,
             request.epoch,
             request.partitions,
-            context.within(LIMIT_MS),
+            context.cap_to_remaining(LIMIT_MS),
         )
         return mirrors_pb2.ReplaceTopicResponse(header=self._view.controller_header())

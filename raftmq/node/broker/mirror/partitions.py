@@ -39,9 +39,9 @@ class MirroredPartitions:
             raise NoLeader("this node has only just been elected leader: try again")
         return replica.leadership.mirror
 
-    async def until_serving(self, group: GroupId, context: CallContext) -> None:
-        deadline = Tick(self._clock.tick() + context.within(LIMIT_MS))
-        await self._view.replicas.until_serving(group, deadline)
+    async def wait_until_serving(self, group: GroupId, context: CallContext) -> None:
+        deadline = Tick(self._clock.tick() + context.cap_to_remaining(LIMIT_MS))
+        await self._view.replicas.wait_until_serving(group, deadline)
 
     def propose(self, group: GroupId, command: commands.PartitionCommand) -> asyncio.Future[object]:
         """Append a command to the log at once, and return a future that completes when it is applied."""

@@ -66,16 +66,16 @@ class MirroredQueueMethods:
         partition = self._partition(request)
         record = self._queue_groups.group(request.topic, request.group)
         try:
-            async with asyncio.timeout(context.within(LIMIT_MS) / 1000):
+            async with asyncio.timeout(context.cap_to_remaining(LIMIT_MS) / 1000):
                 group = await self._view.queues.group(partition, record)
                 await group.register()
                 yield group
         except TimeoutError:
             raise DeadlineExceeded("the state of the queue group was not copied in time: try again") from None
 
-    async def _current(self, group: GroupCalls, context: CallContext) -> QueueGroup:
+    async def _current_state(self, group: GroupCalls, context: CallContext) -> QueueGroup:
         """Return a group's state, with everything that was committed before this call. A deposed leader raises."""
-        await self._view.replicas.barrier(group.driver.id, context.within(LIMIT_MS))
+        await self._view.replicas.barrier(group.driver.id, context.cap_to_remaining(LIMIT_MS))
         if (state := group.state) is None:
             raise UnknownQueueGroup("the group was deleted", field="group")
         return state
@@ -88,7 +88,7 @@ class MirroredQueueMethods:
         async with self._group(request, context) as group:
             if not request.page:
                 await group.catch_up()
-            state = await self._current(group, context)
+            state = await self._current_state(group, context)
             return mirrored_queues_pb2.ListQueuePagesResponse(
                 header=self._view.header(group.driver.id),
                 pages=state_export.list_pages(group.driver.machine, state, request.page),
@@ -99,7 +99,7 @@ class MirroredQueueMethods:
     ) -> mirrored_queues_pb2.ReadQueueRangeResponse:
         expect_at_most(OFFSET_MAX, request.offset, "offset")
         async with self._group(request, context) as group:
-            state = await self._current(group, context)
+            state = await self._current_state(group, context)
             return mirrored_queues_pb2.ReadQueueRangeResponse(
                 header=self._view.header(group.driver.id),
                 range=state_export.read_range(state, request.offset),
@@ -118,7 +118,7 @@ class MirroredQueueMethods:
         async with self._group(request, context) as group:
             self._admit(group.driver.id)
             token = await state_import.begin(group)
-            state = await self._current(group, context)
+            state = await self._current_state(group, context)
             return mirrored_queues_pb2.BeginQueueCopyResponse(
                 header=self._view.header(group.driver.id),
                 fencing_token=token,
@@ -130,7 +130,7 @@ class MirroredQueueMethods:
     ) -> mirrored_queues_pb2.WriteQueueRangeResponse:
         self._view.expect_version(MIRRORED_QUEUES)
         expect_at_most(OFFSET_MAX, request.restart_offset, "restart_offset")
-        source = None if request.HasField("restart_offset") else _checked(request.range)
+        source = None if request.HasField("restart_offset") else _parse_source_range(request.range)
         async with self._group(request, context) as group:
             partition = group.driver.id
             importer = Importer(group, request.fencing_token, partial(self._admit, partition))
@@ -146,7 +146,7 @@ class MirroredQueueMethods:
             return response
 
 
-def _checked(wire: mirrored_queues_pb2.QueueRange) -> SourceRange:
+def _parse_source_range(wire: mirrored_queues_pb2.QueueRange) -> SourceRange:
     """Convert a range. Raises InvalidArgument if it contradicts itself."""
     first = wire.first_offset
     after = wire.next_offset

@@ -31,7 +31,7 @@ class SealMethods:
         self, request: mirrors_pb2.VerifySealsRequest, context: CallContext
     ) -> mirrors_pb2.VerifySealsResponse:
         expect_at_most(RECORDS_MAX, len(request.records), "records")
-        await self._view.until_replayed(context)
+        await self._view.wait_until_replayed(context)
         self._view.topic(request.topic)
         seals = self._view.image.users.seals
         response = mirrors_pb2.VerifySealsResponse()
@@ -49,7 +49,7 @@ class SealMethods:
         wanted = {(seal.record, seal.name) for seal in request.seals}
         if any(index >= len(request.records) or name not in SEAL_HEADERS for index, name in wanted):
             raise InvalidArgument("must name a seal header and one of the records", field="seals")
-        await self._view.until_replayed(context)
+        await self._view.wait_until_replayed(context)
         seals = self._view.image.users.seals
         response = mirrors_pb2.SignRecordsResponse()
         response.header.CopyFrom(self._view.controller_header())

@@ -97,11 +97,11 @@ class MirrorService:
             leader = self._partitions.leader(group)  # no await from here on, so that nothing is proposed in between
             leader.admit()
             propose()
-            leader.batch_proposed()
+            leader.note_batch_proposed()
 
         limits = TopicLimits(topic.settings.min_in_sync_replicas, BATCH_BYTES_MAX)
         append = AppendRequest(batch, Acks.ALL, limits, Offset(request.base_offset))
-        ack = await self._view.local_partitions.append(group, append, context.within(LIMIT_MS), if_admitted)
+        ack = await self._view.local_partitions.append(group, append, context.cap_to_remaining(LIMIT_MS), if_admitted)
         return mirrors_pb2.AppendMirroredResponse(header=self._view.header(group, ack.term))
 
     async def report(
@@ -119,18 +119,18 @@ class MirrorService:
         topic, group = self._partition(request)
         expect_at_most(OFFSET_MAX, request.source_end_offset, "source_end_offset")
         check_comparison(request.comparison)
-        await self._partitions.until_serving(group, context)
+        await self._partitions.wait_until_serving(group, context)
         for position in request.queue_positions:
             record = self._queue_groups.group(topic.name, position.group)
             queue = await self._view.queues.group(group, record)
             self._partitions.leader(group).admit()
             machine = queue.driver.machine
             state = queue.state
-            first = machine.whole_from if state is None else machine.queues.first_readable(state.settings)
+            first = machine.uncompacted_from if state is None else machine.queues.first_readable(state.settings)
             offset = Offset(max(first, min(position.offset, machine.next_offset)))
             is_in_log = position.offset >= first
             if state is None or state.start > offset or (state.start < offset and is_in_log):
-                await queue.execute(Seek(QueueId(record.id), offset), context.within(LIMIT_MS))
+                await queue.execute(Seek(QueueId(record.id), offset), context.cap_to_remaining(LIMIT_MS))
         comparison = request.comparison if request.HasField("comparison") else None
         await self._store_comparison(group, request.comparison)
         leader = self._partitions.leader(group)
@@ -188,7 +188,7 @@ class MirrorService:
         """Report the mirroring progress of one partition. The read is linearizable."""
         topic = self._view.topic(request.topic)
         partition = self._view.partition(topic, request.partitions[0])
-        await self._view.replicas.barrier(partition.group, context.within(LIMIT_MS))
+        await self._view.replicas.barrier(partition.group, context.cap_to_remaining(LIMIT_MS))
         leader = self._partitions.leader(partition.group)
         response = self._description(topic)
         lag = leader.lag(self._clock.tick(), self._clock.wall_ms())
@@ -196,13 +196,13 @@ class MirrorService:
             partition=partition.partition,
             end_offset=lag.end_offset,
             source_end_offset=lag.source_end_offset,
-            fenced=leader.applied.is_fenced,
+            fenced=leader.applied_state.is_fenced,
             failed_groups=leader.failed_groups,
             comparison=leader.comparison,
             inherited_comparison=leader.inherited_comparison,
         )
         for comparison in (described.comparison, described.inherited_comparison):
-            redact(comparison, self._dispatcher.sees(context.caller))
+            redact(comparison, self._dispatcher.visibility_filter(context.caller))
         if lag.report_age_ms is not None:
             described.report_age.FromMilliseconds(lag.report_age_ms)
         return response
@@ -214,13 +214,15 @@ class MirrorService:
     ) -> mirrors_pb2.FenceMirrorResponse:
         topic, group = self._partition(request)
         expect_epoch(topic, request.epoch)
-        await self._partitions.until_serving(group, context)
+        await self._partitions.wait_until_serving(group, context)
         leader = self._partitions.leader(group)
-        if leader.applied.fenced(request.epoch) != leader.applied:
+        if leader.applied_state.as_fenced(request.epoch) != leader.applied_state:
             applied = self._partitions.propose(group, commands.FenceMirrorCommand(request.epoch))
             leader.fence_proposed(request.epoch)
             await applied
-        return mirrors_pb2.FenceMirrorResponse(header=self._view.header(group), end_offset=leader.applied.end_offset)
+        return mirrors_pb2.FenceMirrorResponse(
+            header=self._view.header(group), end_offset=leader.applied_state.end_offset
+        )
 
     def _promote_target(self, request: mirrors_pb2.PromoteTopicRequest) -> Target:
         self._view.topic(request.topic, topic_id=request.topic_id)

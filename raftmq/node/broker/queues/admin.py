@@ -22,8 +22,15 @@ from raftmq.core.partition.queues.commands import PROCESSED_KEY_BYTES_MAX, Rejec
 from raftmq.core.partition.queues.delivery_state import QueueCounter, RecordState
 from raftmq.errors import InvalidArgument, OffsetOutOfRange, Outcome, RaftmqError, UnknownQueueGroup
 from raftmq.node.broker.dispatch.deadlines import CALL_MAX_MS, CallContext
-from raftmq.node.broker.dispatch.fan_out import Answers, MergeAnswers, answered, complete, is_error, never
-from raftmq.node.broker.dispatch.fan_out import partial as partial_answers
+from raftmq.node.broker.dispatch.fan_out import (
+    Answers,
+    MergeAnswers,
+    complete,
+    is_error,
+    never_stop,
+    successful_responses,
+)
+from raftmq.node.broker.dispatch.fan_out import partial_results as partial_answers
 from raftmq.node.broker.dispatch.method_table import FanOut, MethodHandler, Responders, SubRequest, Target, unary
 from raftmq.node.broker.dispatch.request_validation import (
     OFFSET_MAX,
@@ -39,7 +46,7 @@ from raftmq.node.broker.queues.groups import QueueGroupMethods
 from raftmq.node.queues.group_calls import GroupCalls
 from raftmq.node.queues.peek import (
     ParkedFilter,
-    Peeked,
+    PeekedRecord,
     PeekRequest,
     RedriveRequest,
     drop_parked,
@@ -100,7 +107,7 @@ class QueueAdminMethods:
     ) -> queue_pb2.DescribeGroupResponse:
         """Count the messages of one partition by state."""
         partition, record, group = await self._leader(request)
-        depth = await group.counted(context.within(LIMIT_MS))
+        depth = await group.settled_depth(context.cap_to_remaining(LIMIT_MS))
         response = queue_pb2.DescribeGroupResponse(
             header=self._view.header(partition.group), group=self._groups.info(request.topic, record)
         )
@@ -141,7 +148,7 @@ class QueueAdminMethods:
         Several partitions may have a key.
         """
         partition, _, group = await self._leader(request)
-        processed_keys = await group.processed(request.keys, context.within(LIMIT_MS))
+        processed_keys = await group.look_up_processed(request.keys, context.cap_to_remaining(LIMIT_MS))
         response = queue_pb2.FindProcessedKeysResponse(header=self._view.header(partition.group))
         for position, key in processed_keys:
             entry = response.found.add(position=position, partition=partition.partition, offset=key.offset)
@@ -201,7 +208,7 @@ class QueueAdminMethods:
     async def redrive(self, request: queue_pb2.RedriveRequest, context: CallContext) -> queue_pb2.RedriveResponse:
         partition, _, group = await self._leader(request)
         messages = request.max_messages or REDRIVE_DEFAULT
-        timeout_ms = context.within(_redrive_limit_ms(request))
+        timeout_ms = context.cap_to_remaining(_redrive_limit_ms(request))
         count = await redrive(
             group, RedriveRequest(_filter(request.filter), messages, timeout_ms, request.rate_per_s, request.dry_run)
         )
@@ -228,7 +235,7 @@ class QueueAdminMethods:
             group,
             _filter(request.filter),
             0 if request.dry_run else request.max_messages or REDRIVE_DEFAULT,
-            context.within(REDRIVE_LIMIT_MS),
+            context.cap_to_remaining(REDRIVE_LIMIT_MS),
             names_parkings=self._view.image.cluster_version >= PARKINGS_NAMED,
         )
         response = queue_pb2.DropParkedResponse(header=self._view.header(partition.group))
@@ -245,14 +252,14 @@ class QueueAdminMethods:
 
     async def purge(self, request: queue_pb2.PurgeRequest, context: CallContext) -> queue_pb2.PurgeResponse:
         partition, _, group = await self._leader(request)
-        purged = await group.purge(context.within(REDRIVE_LIMIT_MS))
+        purged = await group.purge(context.cap_to_remaining(REDRIVE_LIMIT_MS))
         return queue_pb2.PurgeResponse(header=self._view.header(partition.group), purged=purged)
 
     def _merge_purged(self, answers: Answers[SubRequest, queue_pb2.PurgeResponse]) -> Message:
         try:
             purged = sum(response.purged for response in complete(answers))
         except RaftmqError as error:
-            if answered(answers):
+            if successful_responses(answers):
                 error.outcome = Outcome.UNKNOWN  # other partitions are purged
             raise
         return queue_pb2.PurgeResponse(header=self._view.header(), purged=purged)
@@ -281,9 +288,9 @@ class QueueAdminMethods:
         if request.forget_record_ids:
             self._view.expect_version(DUE_TIMES)
         op = Seek(QueueId(record.id), await self._position(request, partition, context), request.forget_record_ids)
-        answer = await group.execute(op, context.within(LIMIT_MS))
+        answer = await group.execute(op, context.cap_to_remaining(LIMIT_MS))
         if not isinstance(answer, Sought):
-            raise _deleted(record)
+            raise _group_deleted_error(record)
         response = queue_pb2.SeekGroupResponse(header=self._view.header(partition.group))
         response.partitions.add(partition=partition.partition, offset=answer.offset)
         return response
@@ -297,7 +304,7 @@ class QueueAdminMethods:
                 return Offset(request.offset)
             case "earliest":
                 return Offset(0)
-        bounds = await local_partitions.bounds(partition.group, context.within(LIMIT_MS))
+        bounds = await local_partitions.bounds(partition.group, context.cap_to_remaining(LIMIT_MS))
         if request.WhichOneof("position") == "latest":
             return bounds.high_watermark
         return await local_partitions.offset_at_source_time(partition.group, timestamp_ms(request, "appended_at") or 0)
@@ -313,9 +320,9 @@ class QueueAdminMethods:
         self, request: queue_pb2.ResumeGroupRequest, context: CallContext
     ) -> queue_pb2.ResumeGroupResponse:
         partition, record, group = await self._leader(request)
-        answer = await group.execute(Resume(QueueId(record.id)), context.within(LIMIT_MS))
+        answer = await group.execute(Resume(QueueId(record.id)), context.cap_to_remaining(LIMIT_MS))
         if isinstance(answer, Rejected):
-            raise _deleted(record)
+            raise _group_deleted_error(record)
         return queue_pb2.ResumeGroupResponse(header=self._view.header(partition.group))
 
     def _merge_resumed(self, answers: Answers[SubRequest, Any]) -> Message:
@@ -349,7 +356,7 @@ class QueueAdminMethods:
         for record in records:
             try:
                 group = await self._view.queues.group(partition.group, record)
-                was_cancelled = await group.cancel(Offset(request.offset), context.within(LIMIT_MS))
+                was_cancelled = await group.cancel(Offset(request.offset), context.cap_to_remaining(LIMIT_MS))
             except OffsetOutOfRange:
                 if not response.cancelled:
                     raise
@@ -401,7 +408,7 @@ def _has_list(request: Message) -> bool:
     return "partitions" in request.DESCRIPTOR.fields_by_name
 
 
-def _deleted(record: QueueGroupRecord) -> UnknownQueueGroup:
+def _group_deleted_error(record: QueueGroupRecord) -> UnknownQueueGroup:
     return UnknownQueueGroup(f"group {record.name} was deleted meanwhile", field="group")
 
 
@@ -410,7 +417,7 @@ def _split(
     partitions: Sequence[PartitionRecord],
     limit_ms: int,
     merge: MergeAnswers,
-    until: Callable[[Any], bool] = never,
+    until: Callable[[Any], bool] = never_stop,
 ) -> Responders:
     """Route a queue request to the leaders of `partitions`, with one copy of the request for each partition."""
     has_list = _has_list(request)
@@ -481,7 +488,7 @@ def _counts(partition: int, depth: GroupDepth) -> queue_pb2.QueueCounts:
         leased=group_counts.leased,
         delayed=group_counts.delayed,
         parked=group_counts.parked,
-        done=group_counts.done,
+        done=group_counts.finished_count,
         unseen=unseen,
         lowest_unfinished=group_counts.floor,
         waiting=group_counts.waiting,
@@ -506,7 +513,7 @@ def _counts(partition: int, depth: GroupDepth) -> queue_pb2.QueueCounts:
     return counts
 
 
-def peeked_to_proto(peeked: Peeked) -> queue_pb2.PeekedMessage:
+def peeked_to_proto(peeked: PeekedRecord) -> queue_pb2.PeekedMessage:
     message = queue_pb2.PeekedMessage(
         offset=peeked.offset,
         record=peeked.record,

@@ -114,7 +114,7 @@ class Copies:
                 key = settings.dead_letter_routing_key or dict(headers).get(ROUTING_KEY, b"").decode()
             except UnicodeDecodeError:
                 raise InvalidArgument(f"the header {ROUTING_KEY} of a message is not valid UTF-8") from None
-            topics = self._router.route(exchange, key, headers).unless_refused().topics
+            topics = self._router.route(exchange, key, headers).raise_if_refused().topics
             if not topics:
                 raise Unroutable(f"no binding of exchange {exchange} matches the routing key {key[:255]!r}")
         path = self._path(letter)
@@ -134,9 +134,9 @@ class Copies:
         """Return whether the dead-letter headers already on a message were signed by a node, rather than set by a
         client.
         """
-        return self._seals.vouch_for(DEAD_LETTER_SEAL, letter.record, letter.append_time_ms)
+        return self._seals.is_trusted(DEAD_LETTER_SEAL, letter.record, letter.append_time_ms)
 
-    def shares(self, letter: DeadLetter) -> bool:
+    def can_share_request(self, letter: DeadLetter) -> bool:
         """Return whether a dead letter's copy may be sent in the same produce request as other copies.
 
         A message that a worker failed to process is sent to a dead-letter topic in its own request, so that its own
@@ -144,7 +144,7 @@ class Copies:
         """
         return bool(self._settings.dead_letter_exchange) or letter.reason in UNWORKED
 
-    def runs(self, letters: Sequence[DeadLetter], batch_bytes: int) -> Iterator[list[DeadLetter]]:
+    def split_into_batches(self, letters: Sequence[DeadLetter], batch_bytes: int) -> Iterator[list[DeadLetter]]:
         """Split dead letters that go to the same topics into batches (runs), each of which is sent in one produce
         request.
 
@@ -152,7 +152,9 @@ class Copies:
         the same ids, unless some messages were redriven or dropped since, or more were dead-lettered in the same
         millisecond.
         """
-        for (_, shares), together in groupby(letters, lambda letter: (letter.parked_tick, self.shares(letter))):
+        for (_, shares), together in groupby(
+            letters, lambda letter: (letter.parked_tick, self.can_share_request(letter))
+        ):
             run = list[DeadLetter]()
             size = PLAIN_ROOM
             for letter in together:
@@ -177,7 +179,7 @@ class Copies:
         digest = blake2b(repr([letter.offset for letter in run]).encode(), digest_size=8).hexdigest()
         message_id = f"{run[0].message_id}+{digest}"
         count = 1 if topic is None else len(topic.partitions)
-        records = [self._copy(letter, self._about(letter)) for letter in run]
+        records = [self._copy(letter, self._origin_headers(letter)) for letter in run]
         anywhere = {partition_for_key(message_id.encode(), count): range(len(records))}
         return [
             broker_pb2.ProduceRequest(
@@ -194,11 +196,11 @@ class Copies:
         """
         message_id = letter.message_id
         plain = broker_pb2.ProduceRequest(
-            topic=name, records=[self._copy(letter, self._about(letter))], message_id=message_id
+            topic=name, records=[self._copy(letter, self._origin_headers(letter))], message_id=message_id
         )
         if topic is None or plain.ByteSize() + PLAIN_ROOM <= topic.settings.max_batch_bytes:
             return plain
-        about = self._about(letter)
+        about = self._origin_headers(letter)
         key = letter.record.key if letter.record.HasField("key") else message_id.encode()
         partition = partition_for_key(key, len(topic.partitions))
         for headers, known_by in (
@@ -212,7 +214,7 @@ class Copies:
                 return broker_pb2.ProduceRequest(topic=name, partition=partition, batch=batch)
         return plain  # it will be refused, and that is logged
 
-    def _about(self, letter: DeadLetter) -> Headers:
+    def _origin_headers(self, letter: DeadLetter) -> Headers:
         return (
             ("topic", self._topic),
             ("partition", letter.partition),
@@ -226,7 +228,7 @@ class Copies:
 
     def _kafka_headers(self, letter: DeadLetter) -> list[tuple[str, str]]:
         about = (
-            *self._about(letter)[:ORIGIN_HEADERS],
+            *self._origin_headers(letter)[:ORIGIN_HEADERS],
             ("delivery.count", letter.attempts),
             ("message", _KAFKA_MESSAGES.get(letter.reason, letter.reason)),
         )

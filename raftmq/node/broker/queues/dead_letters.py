@@ -4,7 +4,7 @@
                                            or the topics of an exchange
 
 A queue group has one task per partition while it has messages to send. The leader wakes it when messages are
-dead-lettered, and on election if some already are. Messages are sent in offset order (``Copies.runs``).
+dead-lettered, and on election if some already are. Messages are sent in offset order (``Copies.split_into_batches``).
 
 Delivery is at least once: if a leader fails midway, its successor sends the copy again with the same id. A message that
 cannot be copied stays in its queue group as a dead letter and is retried without blocking later ones. It is logged, and
@@ -37,7 +37,7 @@ from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.broker.queues.dead_letter_copies import Copies
 from raftmq.node.broker.queues.dead_letter_copies import DeadLetter as DeadLetter
 from raftmq.node.queues.group_calls import GroupCalls
-from raftmq.node.queues.peek import Peeked, PeekRequest, peek, routed
+from raftmq.node.queues.peek import PeekedRecord, PeekRequest, peek, routed_dead_letters
 from raftmq.node.scheduling.scheduler import pause
 
 INTERVAL_S = 1.0
@@ -143,7 +143,7 @@ class DeadLetters:
                 if not await self._copy_batch(*topic_and_partition, group, stuck):
                     return True
             except RaftmqError as error:
-                self._failed(group, error)  # most likely the leadership has moved: the next leader copies them
+                self._log_failure(group, error)  # most likely the leadership has moved: the next leader copies them
                 return False
 
     async def _copy_batch(
@@ -159,10 +159,10 @@ class DeadLetters:
             return True
         letters = [_letter(partition, group, parked) for parked in parked_messages if parked.record is not None]
         if unreadable := len(parked_messages) - len(letters):
-            self._failed(
+            self._log_failure(
                 group, DataLoss(f"{unreadable} dead letters of partition {partition.partition} cannot be read")
             )
-        safe = await self._carry(topic, group, letters) if letters else ()
+        safe = await self._deliver_copies(topic, group, letters) if letters else ()
         copied = [letter for letter, is_safe in zip(letters, safe, strict=True) if is_safe]
         offsets = [letter.offset for letter in copied]
         for offset in {parked.offset for parked in parked_messages}.difference(offsets):
@@ -187,12 +187,14 @@ class DeadLetters:
         """
         if self._view.image.cluster_version < PARKINGS_NAMED:
             return
-        while copied := routed(leader, REMOVE_STEP):
+        while copied := routed_dead_letters(leader, REMOVE_STEP):
             offsets = [parked.offset for parked in copied]
             ticks = [parked.parked_tick for parked in copied]
             await leader.execute(Routed(leader.queue, offsets, remove=True, parked_ticks=ticks), self.limit_ms)
 
-    async def _carry(self, topic: TopicRecord, group: QueueGroupRecord, letters: list[DeadLetter]) -> Sequence[bool]:
+    async def _deliver_copies(
+        self, topic: TopicRecord, group: QueueGroupRecord, letters: list[DeadLetter]
+    ) -> Sequence[bool]:
         """Send copies of `letters` to the queue group's dead-letter topic or exchange, and return for each whether it
         was delivered.
         """
@@ -202,10 +204,10 @@ class DeadLetters:
         try:
             safe = await carrier(letters)
         except RaftmqError as error:
-            self._failed(group, error)
+            self._log_failure(group, error)
             return [False] * len(letters)
         if not all(safe):
-            self._failed(
+            self._log_failure(
                 group, Unroutable(f"{len(safe) - sum(safe)} of {len(safe)} dead letters could not be delivered")
             )
         return safe
@@ -220,7 +222,7 @@ class DeadLetters:
             try:
                 routed.setdefault(copies.targets(letter), []).append(letter)
             except RaftmqError as error:
-                self._failed(group, error)
+                self._log_failure(group, error)
         sent = await asyncio.gather(*(self._send_all(group, copies, *target) for target in routed.items()))
         safe = set[int]().union(*sent)
         return [letter.offset in safe for letter in letters]
@@ -236,8 +238,10 @@ class DeadLetters:
         topics = self._view.image.topics
         safe = set[int]()
         limit = min((topics[name].settings.max_batch_bytes for name in names if name in topics), default=0)
-        for in_order, together in groupby(copies.runs(letters, limit), lambda run: copies.shares(run[0])):
-            for at_once in _steps(together, 1 if in_order else CALLS_MAX, by_key=group.settings.ordered_by_key):
+        for in_order, together in groupby(
+            copies.split_into_batches(letters, limit), lambda run: copies.can_share_request(run[0])
+        ):
+            for at_once in _batch_steps(together, 1 if in_order else CALLS_MAX, by_key=group.settings.ordered_by_key):
                 calls = [(name, run) for run in at_once for name in names]
                 errors = await asyncio.gather(*(self._send(group, copies, name, run) for name, run in calls))
                 failed = {run[0].offset for (_, run), error in zip(calls, errors, strict=True) if error}
@@ -252,13 +256,13 @@ class DeadLetters:
         """Send one batch of dead-letter copies to a topic. Return the error, or None if all were acknowledged."""
         for request in copies.requests(name, self._view.image.topics.get(name), run):
             try:
-                await self._dispatcher.call(rpc_methods.PRODUCE, request, CallContext.starting(self.limit_ms, NODE))
+                await self._dispatcher.call(rpc_methods.PRODUCE, request, CallContext.for_new_call(self.limit_ms, NODE))
             except RaftmqError as error:
-                self._failed(group, error)
+                self._log_failure(group, error)
                 return error
         return None
 
-    def _failed(self, group: QueueGroupRecord, error: RaftmqError) -> None:
+    def _log_failure(self, group: QueueGroupRecord, error: RaftmqError) -> None:
         if group.id not in self._logged:
             self._logged.add(group.id)
             asyncio.get_running_loop().call_later(LOG_INTERVAL_S, self._logged.discard, group.id)
@@ -266,7 +270,7 @@ class DeadLetters:
             _log.warning("dead letters wait", queue=group.name, to=target, reason=error.reason, detail=error.message)
 
 
-def _steps(runs: Iterable[list[DeadLetter]], most: int, *, by_key: bool) -> Iterator[list[list[DeadLetter]]]:
+def _batch_steps(runs: Iterable[list[DeadLetter]], most: int, *, by_key: bool) -> Iterator[list[list[DeadLetter]]]:
     """Yield the batches of dead letters (`runs`) in order, in lists of at most `most` that can be sent concurrently.
 
     With `by_key`, runs yielded together share no key.
@@ -285,7 +289,7 @@ def _steps(runs: Iterable[list[DeadLetter]], most: int, *, by_key: bool) -> Iter
         yield step
 
 
-def _letter(partition: PartitionRecord, group: QueueGroupRecord, parked: Peeked) -> DeadLetter:
+def _letter(partition: PartitionRecord, group: QueueGroupRecord, parked: PeekedRecord) -> DeadLetter:
     assert parked.record is not None
     message_id = f"dead-letter-{group.id}-{partition.group}-{parked.offset}-{parked.parked_tick}"
     return DeadLetter(

@@ -12,7 +12,7 @@ from raftmq.core.metadata.feature_gates import SWEEPS
 from raftmq.core.metadata.queue_groups import QueueGroupRecord, SetQueueGroup, check_settings
 from raftmq.errors import InvalidArgument, NotReady, UnknownQueueGroup
 from raftmq.node.broker.dispatch.deadlines import CallContext
-from raftmq.node.broker.dispatch.method_table import DECISION_LIMIT_MS, MethodHandler, Target, by_controller, unary
+from raftmq.node.broker.dispatch.method_table import DECISION_LIMIT_MS, MethodHandler, Target, controller_handler, unary
 from raftmq.node.broker.dispatch.request_validation import expect_named
 from raftmq.node.broker.metadata_view import NAME_SHOWN, MetadataView
 from raftmq.settings import QUEUE_GROUP_SETTINGS, QueueSettings
@@ -26,7 +26,7 @@ class QueueGroupMethods:
     def entries(self) -> list[MethodHandler]:
         return [
             unary(rpc_methods.SET_GROUP, self.set_group, target=self._set_target),
-            by_controller(rpc_methods.DELETE_GROUP, self.delete_group, topic="topic", group="group"),
+            controller_handler(rpc_methods.DELETE_GROUP, self.delete_group, topic="topic", group="group"),
             unary(rpc_methods.LIST_GROUPS, self.list_groups),
         ]
 
@@ -37,7 +37,7 @@ class QueueGroupMethods:
 
         Raises InvalidArgument, UnknownTopic, UnknownQueueGroup, or NotReady while this node's metadata may be outdated.
         """
-        if (existing_group := self._view.controller.queue_groups.known(topic, name)) is not None:
+        if (existing_group := self._view.controller.queue_groups.find_group(topic, name)) is not None:
             return existing_group
         record = self._view.topic(topic)
         if not name:
@@ -71,24 +71,28 @@ class QueueGroupMethods:
     async def set_group(self, request: queue_pb2.SetGroupRequest, context: CallContext) -> queue_pb2.SetGroupResponse:
         groups = self._view.controller.queue_groups
         settings = settings_of(request.settings)
-        if not request.settings.kind and (existing_group := groups.known(request.topic, request.group)):
+        if not request.settings.kind and (existing_group := groups.find_group(request.topic, request.group)):
             settings = replace(
                 settings, kind=existing_group.settings.kind
             )  # clients of earlier releases do not know of kinds
         change = SetQueueGroup(request.topic, request.group, settings, request.expected_version)
-        group = await groups.set(change, context.within(DECISION_LIMIT_MS), validate_only=request.validate_only)
+        group = await groups.set(
+            change, context.cap_to_remaining(DECISION_LIMIT_MS), validate_only=request.validate_only
+        )
         return queue_pb2.SetGroupResponse(header=self._view.controller_header(), group=self.info(request.topic, group))
 
     async def delete_group(
         self, request: queue_pb2.DeleteGroupRequest, context: CallContext
     ) -> queue_pb2.DeleteGroupResponse:
-        await self._view.controller.queue_groups.delete(request.topic, request.group, context.within(DECISION_LIMIT_MS))
+        await self._view.controller.queue_groups.delete(
+            request.topic, request.group, context.cap_to_remaining(DECISION_LIMIT_MS)
+        )
         return queue_pb2.DeleteGroupResponse(header=self._view.controller_header())
 
     async def list_groups(
         self, request: queue_pb2.ListGroupsRequest, context: CallContext
     ) -> queue_pb2.ListGroupsResponse:
-        await self._view.until_replayed(context)
+        await self._view.wait_until_replayed(context)
         image = self._view.image
         wanted = (
             [self._view.topic(request.topic)] if request.topic else [topic for _, topic in sorted(image.topics.items())]
@@ -106,7 +110,7 @@ def settings_of(message: queue_pb2.QueueGroupSettings) -> QueueSettings:
 
     Raises InvalidArgument for an unknown enum value. ``check_settings`` validates the numbers.
     """
-    changes: dict[str, Any] = QUEUE_GROUP_SETTINGS.given(message, "settings.")
+    changes: dict[str, Any] = QUEUE_GROUP_SETTINGS.explicit_values(message, "settings.")
     settings = QueueSettings(**changes)
     if "backoff_max_ms" not in changes:
         settings = replace(settings, backoff_max_ms=max(settings.backoff_first_ms, settings.backoff_max_ms))

@@ -43,14 +43,16 @@ class QueueWatches(PartitionWatches):
         if node == self._view.controller.node_id:
             response = await self._handle(request, WATCH_MS)
         else:
-            response = await WATCH_QUEUE.call(partial(self._forwarder.own, node), request, WATCH_MS + MARGIN_MS)
+            response = await WATCH_QUEUE.call(
+                partial(self._forwarder.forward_own_call, node), request, WATCH_MS + MARGIN_MS
+            )
         return response.ready > 0
 
     async def _handle(self, request: queue_pb2.ReceiveRequest, timeout_ms: int) -> queue_pb2.ReceiveResponse:
         """Wait, as the partition's leader, until the group is not idle."""
         topic = self._view.topic(request.topic, topic_id=request.topic_id)
         partition = self._view.partition(topic, request.partition)
-        record = self._view.controller.queue_groups.known(request.topic, request.group)
+        record = self._view.controller.queue_groups.find_group(request.topic, request.group)
         group = None if record is None else self._view.queues.idle(partition.group, record)
         if group is None:
             return queue_pb2.ReceiveResponse(ready=1)

@@ -36,7 +36,7 @@ from raftmq.errors import InvalidArgument, LeaseExpired, RaftmqError
 from raftmq.node.background_tasks import BackgroundTasks, log_bug
 from raftmq.node.broker.dispatch.deadlines import LEADER_WAIT_MS, CallContext
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
-from raftmq.node.broker.dispatch.fan_out import Answers, answered, complete
+from raftmq.node.broker.dispatch.fan_out import Answers, complete, successful_responses
 from raftmq.node.broker.dispatch.method_table import FanOut, MethodHandler, SubRequest, Target, unary
 from raftmq.node.broker.dispatch.request_validation import duration_ms, expect_at_most
 from raftmq.node.broker.dispatch.routing import may_route_again
@@ -46,7 +46,7 @@ from raftmq.node.broker.queues.groups import QueueGroupMethods
 from raftmq.node.broker.queues.queue_watches import QueueWatches
 from raftmq.node.broker.queues.waiting_receive import WaitingReceive
 from raftmq.node.queues.lease_grace import node_of
-from raftmq.node.queues.request_types import DeliveryToken, Received, ReceiveRequest, SettleRequest
+from raftmq.node.queues.request_types import DeliveryToken, ReceiveRequest, ReceiveResult, SettleRequest
 from raftmq.node.scheduling.memory_budget import Purpose, Reservation
 from raftmq.settings import LEASE_MS_MAX, LEASE_MS_MIN
 from raftmq.v1 import queue_pb2
@@ -175,7 +175,7 @@ class ReceiveMethod:
         if topic.mirror_source and not request.leave:
             return await self._wait_for_promotion(request, context)
         if not request.HasField("partition"):
-            context = context.narrowed(_limit_ms(request))
+            context = context.with_time_limit(_limit_ms(request))
             response = await self._from_any(topic, request, context)
             if request.fill and response.messages and not response.is_suspect:
                 await self._fill(topic, request, response, context)
@@ -187,7 +187,9 @@ class ReceiveMethod:
         asked = ReceiveRequest(
             request.worker,
             request.max_messages or 1,
-            Reservation(self._dispatcher.budget, Purpose.RESPONSES).affordable(request.max_bytes or BYTES_DEFAULT),
+            Reservation(self._dispatcher.budget, Purpose.RESPONSES).affordable_bytes(
+                request.max_bytes or BYTES_DEFAULT
+            ),
             lease_ms_of(request, group.settings.lease_ms),
             context.wait_ms(max_wait_ms(request)),
             request.attempt_id,
@@ -199,7 +201,7 @@ class ReceiveMethod:
             request.lease_grace or self._is_from_older_amqp_node(request, context),
         )
         leader = await self._view.queues.group(partition.group, group)
-        limit_ms = context.within(LIMIT_MS)
+        limit_ms = context.cap_to_remaining(LIMIT_MS)
         acks = None
         if request.acks:
             acks = SettleRequest(unpack_tokens(request.acks), SettleKind.ACK, min(limit_ms, asked.timeout_ms))
@@ -245,13 +247,13 @@ class ReceiveMethod:
         if request.only_existing_group:
             return self._groups.group(request.topic, request.group)
         groups = self._view.controller.queue_groups
-        existing_group = groups.known(request.topic, request.group)
+        existing_group = groups.find_group(request.topic, request.group)
         if existing_group or request.leave:
             return existing_group
-        return await groups.ensure(request.topic, request.group, context.within(LIMIT_MS))
+        return await groups.ensure(request.topic, request.group, context.cap_to_remaining(LIMIT_MS))
 
     @staticmethod
-    def _answer(partition: int, received: Received, header: Any) -> queue_pb2.ReceiveResponse:
+    def _answer(partition: int, received: ReceiveResult, header: Any) -> queue_pb2.ReceiveResponse:
         # Setting fields in place is faster than passing them as arguments. An argument that is a message, such as a
         # record or a duration from `milliseconds`, would be copied once more.
         response = queue_pb2.ReceiveResponse(header=header, ready=received.ready, is_suspect=received.is_suspect)
@@ -283,9 +285,9 @@ class ReceiveMethod:
         self._turns[request.topic, request.group] = turn + 1
         count = len(topic.partitions)
         order = [(turn + step) % count for step in range(count)]
-        group = self._view.controller.queue_groups.known(topic.name, request.group)
-        if wait_ms >= WAIT_MIN_MS and group is not None and not _waits_in_line(request, group):
-            waiting = WaitingReceive(self._view, self._watches, topic, group, partial(self._ask, request))
+        group = self._view.controller.queue_groups.find_group(topic.name, request.group)
+        if wait_ms >= WAIT_MIN_MS and group is not None and not _must_wait_in_line(request, group):
+            waiting = WaitingReceive(self._view, self._watches, topic, group, partial(self._receive_from, request))
             try:
                 connections = self._dispatcher.connections
                 return await waiting.run(order, wait_ms, context, connections, yields=request.worker_priority < 0)
@@ -296,7 +298,7 @@ class ReceiveMethod:
         at_once = replace(context, wait_for_leader=False)
         for number in order:
             try:
-                answer = await self._ask(request, number, 0, at_once)
+                answer = await self._receive_from(request, number, 0, at_once)
             except RaftmqError as error:
                 errors.append(error)
                 continue
@@ -306,7 +308,7 @@ class ReceiveMethod:
             return answer
         if len(errors) == count and not any(may_route_again(error, reads=False) for error in errors):
             raise errors[0]
-        return await self._first(request, order, wait_ms, context)
+        return await self._receive_first(request, order, wait_ms, context)
 
     async def _fill(
         self,
@@ -320,7 +322,7 @@ class ReceiveMethod:
         A partition that fails or is slow is skipped.
         """
         room = (request.max_messages or 1) - len(response.messages)
-        shares = self._shares(topic, request.group, response.messages[0].partition, room)
+        shares = self._partition_shares(topic, request.group, response.messages[0].partition, room)
         size = ((request.max_bytes or BYTES_DEFAULT) - response.ByteSize()) // max(1, len(shares))
         if not shares or size <= 0:
             return
@@ -328,7 +330,9 @@ class ReceiveMethod:
         for part in parts:
             part.max_messages = shares[part.partition]
             part.max_bytes = size
-        at_once = replace(context.narrowed(max(1, min(FILL_MS, context.remaining_ms // 2))), wait_for_leader=False)
+        at_once = replace(
+            context.with_time_limit(max(1, min(FILL_MS, context.remaining_ms // 2))), wait_for_leader=False
+        )
         try:
             answers = await asyncio.gather(
                 *(self._dispatcher.call(rpc_methods.RECEIVE, part, at_once) for part in parts), return_exceptions=True
@@ -351,11 +355,11 @@ class ReceiveMethod:
                 response.messages.extend(answer.messages)
                 response.lease.FromMilliseconds(min(response.lease.ToMilliseconds(), answer.lease.ToMilliseconds()))
 
-    def _shares(self, topic: TopicRecord, name: str, first: int, room: int) -> dict[int, int]:
+    def _partition_shares(self, topic: TopicRecord, name: str, first: int, room: int) -> dict[int, int]:
         """Decide how many messages to take from each other partition that this node leads, up to `room` in total.
         Partitions are visited in order after `first`, and each gives as many messages as it has ready.
         """
-        group = self._view.controller.queue_groups.known(topic.name, name)
+        group = self._view.controller.queue_groups.find_group(topic.name, name)
         shares = dict[int, int]()
         for partition in (*topic.partitions[first + 1 :], *topic.partitions[:first]):
             if group is not None and room > 0 and (ready := self._view.queues.ready(partition.group, group)):
@@ -363,7 +367,7 @@ class ReceiveMethod:
                 room -= ready
         return shares
 
-    async def _ask(
+    async def _receive_from(
         self, request: queue_pb2.ReceiveRequest, partition: int, wait_ms: int, context: CallContext
     ) -> queue_pb2.ReceiveResponse:
         """Receive messages from one partition. If this is cancelled, they are released."""
@@ -376,7 +380,7 @@ class ReceiveMethod:
             raise
         return answer
 
-    async def _first(
+    async def _receive_first(
         self, request: queue_pb2.ReceiveRequest, order: list[int], wait_ms: int, context: CallContext
     ) -> queue_pb2.ReceiveResponse:
         """Long-poll all partitions, and return the first response with messages.
@@ -390,7 +394,7 @@ class ReceiveMethod:
         def merge(answers: Answers[SubRequest, queue_pb2.ReceiveResponse]) -> queue_pb2.ReceiveResponse:
             for part, _ in answers:
                 del unanswered[part.request.partition]
-            responses = answered(answers)
+            responses = successful_responses(answers)
             with_messages = [answer for answer in responses if answer.messages]
             for surplus in with_messages[1:]:
                 release_unused(dispatcher, request, surplus)
@@ -413,7 +417,7 @@ class ReceiveMethod:
         return asked
 
 
-def _waits_in_line(request: queue_pb2.ReceiveRequest, group: QueueGroupRecord) -> bool:
+def _must_wait_in_line(request: queue_pb2.ReceiveRequest, group: QueueGroupRecord) -> bool:
     """Return whether the leaders must see the call wait, to prefer its worker or to keep its place in a line."""
     return request.worker_priority > 0 or request.worker_weight > 1 or group.settings.single_active_worker
 
@@ -446,8 +450,12 @@ def release_unused(
     """
 
     async def release() -> None:
-        context = CallContext.starting(LIMIT_MS, NODE)
-        response = await dispatcher.call(rpc_methods.RECEIVE, _ended(request), context) if answer is None else answer
+        context = CallContext.for_new_call(LIMIT_MS, NODE)
+        response = (
+            await dispatcher.call(rpc_methods.RECEIVE, _without_long_poll(request), context)
+            if answer is None
+            else answer
+        )
         if response.messages:
             unused = queue_pb2.ReleaseRequest(topic=request.topic, group=request.group, undelivered=True)
             unused.tokens.extend(message.token for message in response.messages)
@@ -456,7 +464,7 @@ def release_unused(
     in_background(release)
 
 
-def _ended(request: queue_pb2.ReceiveRequest) -> queue_pb2.ReceiveRequest:
+def _without_long_poll(request: queue_pb2.ReceiveRequest) -> queue_pb2.ReceiveRequest:
     """Change a Receive request so that it returns immediately instead of long-polling, and return it."""
     request.ClearField("max_wait")
     request.max_messages = 1  # for a leader that does not know the call

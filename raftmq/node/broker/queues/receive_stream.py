@@ -28,7 +28,7 @@ class ReceiveCalls:
         """
         serving = asyncio.create_task(self._answer_all(first, requests), name="queue-work-receive")
         try:
-            await self._stream.unless_ended(asyncio.wait({serving}))
+            await self._stream.await_unless_ended(asyncio.wait({serving}))
         except RaftmqError:
             await self._answering.acquire()
             raise
@@ -48,7 +48,7 @@ class ReceiveCalls:
         if not (request.receive_timeout_ms and request.HasField("subscription")):
             raise InvalidArgument("every message of this stream must be a Receive call", field="receive_timeout_ms")
         stream = self._stream
-        context = CallContext.starting(answer_within_ms(request.receive_timeout_ms), stream.caller)
+        context = CallContext.for_new_call(answer_within_ms(request.receive_timeout_ms), stream.caller)
         async with self._answering:
             await stream.check_caller()
             response = queue_pb2.WorkResponse()

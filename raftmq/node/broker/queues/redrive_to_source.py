@@ -129,7 +129,7 @@ class _Move:
         self._context = context
         image = view.image
         origins = origins_of(image, request.topic)
-        check_duplicates(image, origins, dispatcher.sees(context.caller), allow=request.allow_duplicates)
+        check_duplicates(image, origins, dispatcher.visibility_filter(context.caller), allow=request.allow_duplicates)
         self._seals = image.users.seals
         self._by_topic = {origin.topic.name: origin.topic for origin in origins}
         self._by_queue = {
@@ -145,7 +145,7 @@ class _Move:
         request = self._request
         call = self._dispatcher.call
         context = self._context
-        working = context.narrowed(min(WORK_MS, context.remaining_ms // 2))
+        working = context.with_time_limit(min(WORK_MS, context.remaining_ms // 2))
         bounds = await call(rpc_methods.LIST_OFFSETS, broker_pb2.ListOffsetsRequest(topic=request.topic), context)
         ends = {part.partition: part.high_watermark for part in bounds.partitions}
         while working.remaining_ms and len(self._held) < HELD_MAX:
@@ -163,7 +163,7 @@ class _Move:
                 produce = broker_pb2.ProduceRequest(
                     topic=topic,
                     partition=partition,
-                    records=[_restored(message.record) for message in batch],
+                    records=[_restore_original_record(message.record) for message in batch],
                     record_ids=[f"move back {group_id} {message.partition} {message.offset}" for message in batch],
                 )
                 await call(rpc_methods.PRODUCE, produce, context)
@@ -216,7 +216,7 @@ class _Move:
             if header.name in _ORIGIN_HEADERS
         }
         topic = self._by_topic.get(headers.get(_SOURCE_TOPIC, ""))
-        if topic is not None and self._seals.vouch_for(DEAD_LETTER_SEAL, record, appended_ms):
+        if topic is not None and self._seals.is_trusted(DEAD_LETTER_SEAL, record, appended_ms):
             return topic.name, _partition(topic, message, headers.get(_SOURCE_PARTITION, ""))
         if (topic := self._by_queue.get(headers.get(LAST_DEATH_QUEUE, ""))) is None:
             return None
@@ -224,7 +224,7 @@ class _Move:
         # by sending very many others.
         is_legacy = record.headers[0].name == LEGACY_AMQP_ENVELOPE
         valid_in = headers.get(DEATH_VALID_IN, self._request.topic if is_legacy else "")
-        if valid_in == self._request.topic and self._seals.vouch_for(AMQP_SEAL, record, appended_ms):
+        if valid_in == self._request.topic and self._seals.is_trusted(AMQP_SEAL, record, appended_ms):
             return topic.name, _partition(topic, message)
         return None
 
@@ -237,7 +237,7 @@ class _Move:
                 topic=self._request.topic, group=self._request.group, tokens=sorted(self._held), undelivered=True
             )
             with suppress(RaftmqError):
-                await self._dispatcher.call(rpc_methods.RELEASE, request, CallContext.starting(RELEASE_MS, NODE))
+                await self._dispatcher.call(rpc_methods.RELEASE, request, CallContext.for_new_call(RELEASE_MS, NODE))
 
 
 def _partition(topic: TopicRecord, message: queue_pb2.QueueMessage, original: str = "") -> int:
@@ -250,7 +250,7 @@ def _partition(topic: TopicRecord, message: queue_pb2.QueueMessage, original: st
     return partition_for_key(record.key, count) if record.HasField("key") else message.offset % count
 
 
-def _restored(record: types_pb2.Record) -> types_pb2.Record:
+def _restore_original_record(record: types_pb2.Record) -> types_pb2.Record:
     """Return a dead letter as it is published back to its source queue: without its dead-letter headers, delay and
     expiry. The signed headers that identify its sender stay valid.
     """

@@ -28,7 +28,7 @@ from raftmq.core.records.batch import CheckedBatch, check_batch, make_batch
 from raftmq.core.records.column_decoder import check_keys
 from raftmq.errors import InvalidArgument, RaftmqError
 from raftmq.node.broker.dispatch.deadlines import CallContext
-from raftmq.node.broker.dispatch.fan_out import Answers, partial
+from raftmq.node.broker.dispatch.fan_out import Answers, partial_results
 from raftmq.node.broker.dispatch.method_table import FanOut, MethodHandler, Responders, SubRequest, Target, unary
 from raftmq.node.broker.dispatch.request_validation import check_transaction, duration_ms, expect_named, milliseconds
 from raftmq.node.broker.metadata_view import MetadataView
@@ -121,7 +121,7 @@ class SettleMethods:
         record = self._groups.group(request.topic, request.group)
         tokens = unpack_tokens(request.tokens)
         group = await self._view.queues.group(partition, record)
-        timeout_ms = context.within(LIMIT_MS)
+        timeout_ms = context.cap_to_remaining(LIMIT_MS)
         left_ms: int | None = None
         if isinstance(request, queue_pb2.ExtendRequest):
             lease_ms = lease_ms_of(request, record.settings.lease_ms)
@@ -155,18 +155,20 @@ class SettleMethods:
         local_partitions = self._view.local_partitions
         producer_id = ProducerId(transaction.producer_id)
         epoch = transaction.producer_epoch
-        reserve = ReserveRequest(tokens, producer_id, epoch, context.within(LIMIT_MS))
+        reserve = ReserveRequest(tokens, producer_id, epoch, context.cap_to_remaining(LIMIT_MS))
         if local_partitions.in_transaction(partition, producer_id, epoch):
             return await group.reserve(reserve)
-        with local_partitions.enlisting(partition, producer_id) as enlistment:
-            await self._view.transactions.enlist(transaction, [key], [], context.within(LIMIT_MS))
-            return await group.reserve(replace(reserve, enlistment=enlistment, timeout_ms=context.within(LIMIT_MS)))
+        with local_partitions.track_enlistment(partition, producer_id) as enlistment:
+            await self._view.transactions.enlist(transaction, [key], [], context.cap_to_remaining(LIMIT_MS))
+            return await group.reserve(
+                replace(reserve, enlistment=enlistment, timeout_ms=context.cap_to_remaining(LIMIT_MS))
+            )
 
     def _merge(self, answers: Answers[SubRequest, Any]) -> Any:
         """Merge the per-partition responses to a request such as Ack into one. Each token's index is translated back to
         its index in the original request.
         """
-        answers = partial(answers)
+        answers = partial_results(answers)
         merged = _RESPONSES[type(answers[0][0].request)](header=self._view.header())
         failures: list[tuple[int, Any]] = []
         leases_ms: list[int] = []
@@ -214,7 +216,7 @@ class SettleMethods:
         partition = self._view.partition(topic, partition_of(request.tokens[0], 0), "tokens[0]")
         record = self._groups.group(request.topic, request.group)
         tokens = unpack_tokens(request.tokens)
-        timeout_ms = context.within(_publish_timeout_ms(request))
+        timeout_ms = context.cap_to_remaining(_publish_timeout_ms(request))
         acks = SettleRequest(tokens, SettleKind.ACK, timeout_ms, processed_keys=tuple(request.processed_keys))
         if not topic.settings.deletes:
             check_keys(request.records, "records")

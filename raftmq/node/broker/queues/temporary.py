@@ -41,7 +41,7 @@ class TemporaryQueueMethod:
         self, request: queue_pb2.ListTemporaryQueuesRequest, context: CallContext
     ) -> queue_pb2.ListTemporaryQueuesResponse:
         response = queue_pb2.ListTemporaryQueuesResponse(header=self._view.controller_header())
-        sees = self._dispatcher.sees(context.caller)
+        sees = self._dispatcher.visibility_filter(context.caller)
         queues = [
             queue
             for topic, queue in self._view.temporary_queues()
@@ -62,7 +62,9 @@ class TemporaryQueueMethod:
     async def _ask(self, node: int, text: str, context: CallContext) -> queue_pb2.ListTemporaryQueuesResponse | None:
         request = queue_pb2.ListTemporaryQueuesRequest(node_id=node, name_contains=text)
         try:
-            answer = await self._dispatcher.call(rpc_methods.LIST_TEMPORARY_QUEUES, request, context.narrowed(NODE_MS))
+            answer = await self._dispatcher.call(
+                rpc_methods.LIST_TEMPORARY_QUEUES, request, context.with_time_limit(NODE_MS)
+            )
         except RaftmqError:
             return None
         return answer

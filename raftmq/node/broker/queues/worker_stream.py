@@ -56,7 +56,7 @@ _METHODS: dict[str, AnyMethod] = {
 async def serve_work(dispatcher: CallDispatcher, stream: Stream) -> None:
     """Serve one Work stream until it ends. Raises InvalidArgument, or any error that Receive can raise."""
     requests = stream.requests()
-    first = await stream.unless_ended(anext(requests, None))
+    first = await stream.await_unless_ended(anext(requests, None))
     if first is None:
         return
     if not first.HasField("subscription"):
@@ -69,17 +69,17 @@ async def serve_work(dispatcher: CallDispatcher, stream: Stream) -> None:
     pulling = asyncio.create_task(worker.pull(), name="queue-work")
     pulling.add_done_callback(stream.end_if_failed)
     try:
-        await stream.unless_ended(worker.read(requests))
+        await stream.await_unless_ended(worker.read(requests))
     except asyncio.CancelledError:
-        worker.leave()
+        worker.cancel_waiting_publishes()
         raise
     finally:
         pulling.cancel()
         try:  # a cancellation may arrive during either wait
             await asyncio.wait({pulling})
-            await worker.settled()
+            await worker.wait_for_requests()
         finally:
-            worker.give_way()
+            worker.yield_active_slot()
 
 
 class _Worker:
@@ -108,7 +108,7 @@ class _Worker:
                 )
         with _errors_in_subscription():
             await self._dispatcher.target(
-                rpc_methods.RECEIVE, self._request(0), CallContext.starting(receive.LIMIT_MS, self._stream.caller)
+                rpc_methods.RECEIVE, self._request(0), CallContext.for_new_call(receive.LIMIT_MS, self._stream.caller)
             )
 
     async def read(self, requests: AsyncIterator[queue_pb2.WorkRequest]) -> None:
@@ -129,7 +129,7 @@ class _Worker:
                 raise InvalidArgument(
                     "only the first message of a stream may have a subscription", field="subscription"
                 )
-        await self.settled()
+        await self.wait_for_requests()
 
     async def _publish(self, request: queue_pb2.WorkRequest) -> None:
         size = request.ByteSize()
@@ -146,39 +146,39 @@ class _Worker:
         self._published[task] = size
         task.add_done_callback(lambda done: self._published.pop(done, None))
 
-    async def settled(self) -> None:
+    async def wait_for_requests(self) -> None:
         """Wait until all of the stream's in-flight requests, such as acknowledgements and publishes, have finished."""
         in_flight = {*self._settling, *self._published}
         try:
             if in_flight:
                 await asyncio.wait(in_flight)
         except asyncio.CancelledError:
-            self.leave()
+            self.cancel_waiting_publishes()
             raise
 
-    def leave(self) -> None:
+    def cancel_waiting_publishes(self) -> None:
         """Cancel the stream's publish requests that are still waiting for capacity, because the client has
         disconnected.
         """
         for task in self._published:
             task.cancel()
 
-    def give_way(self) -> None:
+    def yield_active_slot(self) -> None:
         """Give up this worker's place in a queue group that allows only one active worker, so that the next worker can
         take over as soon as the stream ends.
         """
         if self._may_be_single and self._subscription.worker:
             request = self._request(0)
             request.leave = True
-            context = CallContext.starting(LEAVE_MS, NODE)
+            context = CallContext.for_new_call(LEAVE_MS, NODE)
             receive.in_background(lambda: self._dispatcher.call(rpc_methods.RECEIVE, request, context))
 
     async def pull(self) -> None:
         """Receive messages for as long as the client has credit."""
         await continue_as(WorkClass.NEW)
-        while await self._credit.positive():
+        while await self._credit.wait_for_credit():
             request = self._request(POLL_MS)
-            context = CallContext.starting(CALL_MAX_MS, self._stream.caller)
+            context = CallContext.for_new_call(CALL_MAX_MS, self._stream.caller)
             try:
                 with _errors_in_subscription():
                     answer = await self._dispatcher.call(rpc_methods.RECEIVE, request, context)
@@ -207,7 +207,7 @@ class _Worker:
     async def _settle(self, which: str, request: queue_pb2.WorkRequest) -> None:
         result = queue_pb2.VerdictResult(correlation_id=request.correlation_id)
         try:
-            context = CallContext.starting(CALL_MAX_MS, self._stream.caller)
+            context = CallContext.for_new_call(CALL_MAX_MS, self._stream.caller)
             answer = await self._dispatcher.call(_METHODS[which], getattr(request, which), context)
         except Exception as error:  # noqa: BLE001  one bad request must not end the stream
             result.error.CopyFrom(self._stream.report(error))

@@ -50,7 +50,7 @@ class AclDryRun:
         self._missing: OrderedDict[_Missing, float] = OrderedDict()
         self._nameless: OrderedDict[str, float] = OrderedDict()
 
-    def look(self, method: AnyRpc, request: Any, caller: Caller) -> None:
+    def record_missing(self, method: AnyRpc, request: Any, caller: Caller) -> None:
         """Record the permissions that `caller` lacks for this call. Never raises."""
         if method.needs is None or method.anonymous or caller.kind is CallerKind.NODE:
             return
@@ -74,7 +74,7 @@ class AclDryRun:
         if len(seen) > most:
             seen.popitem(last=False)
 
-    def nameless(self) -> list[str]:
+    def anonymous_hosts(self) -> list[str]:
         """Return the hosts whose clients recently called without authenticating as a user, with or without TLS."""
         since = self._clock() - HOSTS_KEPT_S
         return sorted(host for host, at in self._nameless.items() if at >= since)

@@ -6,7 +6,7 @@
 
 Listeners only identify the caller. Every call passes through ``CallDispatcher``, which applies this policy. Calls from
 a listener that identifies no one are rejected, so a new listener is secure by default. Before costly work that precedes
-a call, such as reading a large request, a listener checks ``CallDispatcher.admits``.
+a call, such as reading a large request, a listener checks ``CallDispatcher.is_admitted``.
 """
 
 from __future__ import annotations
@@ -41,13 +41,13 @@ class Admission:
         if authorizer is not None:
             self.check = authorizer.check
 
-    def admits(self, caller: Caller) -> bool:
+    def is_admitted(self, caller: Caller) -> bool:
         """Return whether `caller` may call methods other than login."""
         if self.authorizer is not None:
             return caller.kind in (CallerKind.USER, CallerKind.NODE)
         return not self._is_closed or caller.kind is not CallerKind.ANONYMOUS
 
-    def trusts(self, stream: AnyRpc, caller: Caller) -> bool:
+    def may_open_stream(self, stream: AnyRpc, caller: Caller) -> bool:
         """Return whether `caller` is authorized to use the streaming method `stream` on at least one resource.
 
         The result is False for methods that are allowed before authentication. A caller for which it is False cannot
@@ -59,7 +59,7 @@ class Admission:
         return self.authorizer is None or use is None or self.authorizer.permissions.may_with_any(caller, *use)
 
     def _check(self, method: AnyRpc, request: Any, caller: Caller) -> None:
-        if not self.admits(caller) and not method.anonymous:
+        if not self.is_admitted(caller) and not method.anonymous:
             raise Unauthenticated("this cluster requires a trusted client certificate")
         if self._acl_dry_run is not None:
-            self._acl_dry_run.look(method, request, caller)
+            self._acl_dry_run.record_missing(method, request, caller)

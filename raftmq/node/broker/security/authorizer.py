@@ -15,7 +15,7 @@ from typing import Any, TypeVar
 from raftmq.common import rpc_methods
 from raftmq.common.auth.acl_rules import Operation, Resource
 from raftmq.common.auth.audit import AuditEvent, AuditLog
-from raftmq.common.auth.permissions import Permissions, Sees, everything
+from raftmq.common.auth.permissions import Permissions, Sees, allow_everything
 from raftmq.common.auth.principals import NO_USER_IN_CERTIFICATE, Caller, CallerKind
 from raftmq.common.auth.producer_id_ownership import ProducerOwners
 from raftmq.common.rpc import ITSELF, AnyRpc, Need
@@ -27,7 +27,7 @@ from raftmq.errors import (
     Unauthenticated,
 )
 from raftmq.node.broker.security.exemptions import is_exempt
-from raftmq.node.broker.security.redaction import redacted, retell_results
+from raftmq.node.broker.security.redaction import redact_error, redact_results
 from raftmq.v1.access_pb2 import CreateAccessKeyResponse
 
 T = TypeVar("T")
@@ -62,7 +62,7 @@ class Authorizer:
         """Authorize a request. Raises Unauthenticated, PermissionDenied, or the NotFound of a missing resource."""
         if caller.kind is CallerKind.NODE:
             return
-        for need in self._needed(method, caller):
+        for need in self._required_permissions(method, caller):
             for field, name in need.names(request):
                 rights = self.permissions.rights(caller, need.resource, name)
                 if not rights & need.bit and not is_exempt(need, request, caller, self._image()):
@@ -70,7 +70,7 @@ class Authorizer:
                     is_known = bool(rights & Operation.DESCRIBE) or self.permissions.has_seen(
                         caller, need.resource, name
                     )
-                    raise _denial(caller, need, field, name, is_known=is_known)
+                    raise _denial_error(caller, need, field, name, is_known=is_known)
         if method is rpc_methods.PRODUCE and (producer := request.batch.header.producer_id):
             self.expect_owner(caller, producer, "batch.header.producer_id")
         if method.is_transactional and request.HasField("transaction"):
@@ -81,14 +81,14 @@ class Authorizer:
         if self._owners is not None and caller.kind is not CallerKind.NODE:
             self._owners.check(caller, producer_id, field)
 
-    async def own(self, caller: Caller, producer_id: int) -> int:
+    async def tag_producer_id(self, caller: Caller, producer_id: int) -> int:
         """Tag a newly allocated producer id, or the first id of a range, as belonging to `caller`, so that other users
         cannot use it. Return the tagged id, which the client must use.
         """
         return (
             producer_id
             if self._owners is None or caller.kind is CallerKind.NODE
-            else await self._owners.own(caller, producer_id)
+            else await self._owners.tag_with_owner(caller, producer_id)
         )
 
     def check_stream(self, method: AnyRpc, caller: Caller) -> None:
@@ -102,7 +102,7 @@ class Authorizer:
         if method.is_administrative:
             self._note_change(method, None, caller, "OK")
 
-    def _needed(self, method: AnyRpc, caller: Caller) -> Sequence[Need]:
+    def _required_permissions(self, method: AnyRpc, caller: Caller) -> Sequence[Need]:
         if method.needs is None:
             raise PermissionDenied(f"access to {method.path} is denied: this node has no authorization rule for it")
         if method.anonymous:
@@ -118,9 +118,9 @@ class Authorizer:
 
     def _audit_denial(self, method: AnyRpc, caller: Caller, reason: str, *resources: str) -> None:
         if self.audit is not None and not method.is_administrative:
-            self.audit.refused(AuditEvent(caller, method.short_name, resources, reason))
+            self.audit.log_denial(AuditEvent(caller, method.short_name, resources, reason))
 
-    def notes(self, method: AnyRpc, *, forwarded: bool) -> bool:
+    def is_audited(self, method: AnyRpc, *, forwarded: bool) -> bool:
         """Return whether this node writes the call to the audit log.
 
         Normally the node that the client called writes the entry. Changes to users and rules are also audited where
@@ -128,7 +128,7 @@ class Authorizer:
         """
         return _changes_access(method) if forwarded else method.is_administrative
 
-    async def noted(self, method: AnyRpc, request: Any, caller: Caller, answer: Awaitable[T]) -> T:
+    async def audit_call(self, method: AnyRpc, request: Any, caller: Caller, answer: Awaitable[T]) -> T:
         """Await the `answer` to an administrative call, and write its outcome to the audit log."""
         try:
             response = await answer
@@ -145,18 +145,18 @@ class Authorizer:
         resources = dict.fromkeys(_resource_label(need, name) for need in needs for _, name in need.names(request))
         event = AuditEvent(caller, method.short_name, (*resources, *more), outcome)
         if outcome in ("PERMISSION_DENIED", "UNAUTHENTICATED"):
-            self.audit.refused(event)
+            self.audit.log_denial(event)
         else:
-            self.audit.changed(event)
+            self.audit.log_change(event)
 
     # -- responses ---------------------------------------------------------------------------------------------------
 
     @staticmethod
-    def inspects(method: AnyRpc) -> bool:
-        """Return whether the responses of `method` must go through ``answer``."""
+    def filters_responses(method: AnyRpc) -> bool:
+        """Return whether the responses of `method` must go through ``filter_response``."""
         return method.long_poll or bool(method.filters) or method in _REWRITTEN
 
-    async def answer(self, method: AnyRpc, request: Any, caller: Caller, answer: Awaitable[Any]) -> Any:
+    async def filter_response(self, method: AnyRpc, request: Any, caller: Caller, answer: Awaitable[Any]) -> Any:
         """Await the response to `request`, and filter out the topics, consumer groups and other resources that `caller`
         has no permission to see.
 
@@ -165,30 +165,30 @@ class Authorizer:
         if caller.kind is CallerKind.NODE:
             return await answer
         if method.long_poll:
-            return await self._while_allowed(lambda: self.check(method, request, caller), caller, answer)
+            return await self._run_while_allowed(lambda: self.check(method, request, caller), caller, answer)
         try:
             response = await answer
         except QueueFull as error:
-            raise redacted(error, self.sees(caller)) from None
+            raise redact_error(error, self.visibility_filter(caller)) from None
         if method is rpc_methods.PUBLISH:
-            retell_results(response, self.sees(caller))
+            redact_results(response, self.visibility_filter(caller))
         if method is rpc_methods.INIT_PRODUCER and not request.producer_id:
-            response.producer_id = await self.own(caller, response.producer_id)
+            response.producer_id = await self.tag_producer_id(caller, response.producer_id)
         if method.filters:
-            sees = self.sees(caller)
+            sees = self.visibility_filter(caller)
             for path, names in method.filters.items():
                 _trim(response, path, names, sees)
         return response
 
-    def sees(self, caller: Caller) -> Sees:
+    def visibility_filter(self, caller: Caller) -> Sees:
         """Return a predicate that says whether `caller` may describe a resource, given its type and name."""
-        return everything if caller.kind is CallerKind.NODE else partial(self.permissions.may_describe, caller)
+        return allow_everything if caller.kind is CallerKind.NODE else partial(self.permissions.may_describe, caller)
 
     async def serve_stream(self, method: AnyRpc, caller: Caller, serving: Awaitable[None]) -> None:
         """Wait for a stream to end. Raises PermissionDenied if the caller loses permission first."""
-        await self._while_allowed(lambda: self.check(method, None, caller), caller, serving)
+        await self._run_while_allowed(lambda: self.check(method, None, caller), caller, serving)
 
-    async def _while_allowed(self, check: Callable[[], None], caller: Caller, answer: Awaitable[T]) -> T:
+    async def _run_while_allowed(self, check: Callable[[], None], caller: Caller, answer: Awaitable[T]) -> T:
         try:
             async with asyncio.timeout(None) as waiting:
                 self._waiting[waiting] = check
@@ -201,7 +201,7 @@ class Authorizer:
                 raise
             raise PermissionDenied(f"{caller} no longer has permission to continue this call") from None
 
-    def rules_changed(self) -> None:
+    def recheck_running_calls(self) -> None:
         """Recheck long-running calls after an ACL change, and end those whose callers no longer have permission."""
         for changed in list(self.on_rules_changed):
             changed()
@@ -235,7 +235,7 @@ def _is_seen(row: Any, field: str, resource: Resource, sees: Sees) -> bool:
     return not name or sees(resource, name)
 
 
-def _denial(caller: Caller, need: Need, field: str, name: str, *, is_known: bool) -> RaftmqError:
+def _denial_error(caller: Caller, need: Need, field: str, name: str, *, is_known: bool) -> RaftmqError:
     """Build the error for a denied call. Unless `is_known` is true, the error does not reveal whether `name` exists.
 
     `is_known` means that the caller is allowed to know whether it exists, or once was.

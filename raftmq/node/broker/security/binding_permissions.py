@@ -41,6 +41,6 @@ def may_unbind_sources(request: Any, caller: Caller, image: MetadataImage) -> bo
     A request that is not forced removes no such bindings, so it always passes. For a forced request, the caller must be
     allowed to alter every exchange in the same virtual host, because any of those can be bound to the deleted one.
     """
-    wildcard = VirtualHost.containing(request.name).wildcard
-    allowed = rights(image.rules, caller.name, Resource.EXCHANGE, wildcard, caller.granted)
+    wildcard = VirtualHost.from_broker_name(request.name).wildcard
+    allowed = rights(image.rules, caller.name, Resource.EXCHANGE, wildcard, caller.group_rules)
     return not request.force or bool(allowed & Operation.ALTER)

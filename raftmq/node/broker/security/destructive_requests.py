@@ -30,21 +30,21 @@ KEEPS_LOG = QueueSettings().retention
 """The queue retention mode in which finished messages stay for the topic's own retention."""
 
 
-def alters_no_retention(request: Any, _caller: Caller, image: MetadataImage) -> bool:
+def keeps_retention(request: Any, _caller: Caller, image: MetadataImage) -> bool:
     """Return whether an AlterTopic request retains at least as much as before."""
     topic = image.topics.get(request.name)
     if topic is None:
         return True
-    changes: dict[str, Any] = TOPIC_SETTINGS.given(request)
+    changes: dict[str, Any] = TOPIC_SETTINGS.explicit_values(request)
     wanted = replace(topic.settings, **changes)
     if policy_of_topic(image, replace(topic, settings=wanted)) != policy_of_topic(image, topic):
         return False  # A queue's label has its type, which decides the policy.
     return _keeps_as_much(topic.settings, wanted) and not _drops_more(topic.settings.depth, wanted.depth)
 
 
-def creates_what_stays(request: Any, _caller: Caller, _image: MetadataImage) -> bool:
+def creates_permanent_topic(request: Any, _caller: Caller, _image: MetadataImage) -> bool:
     """Return whether a CreateTopic request creates a topic that is not deleted when unused."""
-    return not TOPIC_SETTINGS.given(request).get("unused_ms")
+    return not TOPIC_SETTINGS.explicit_values(request).get("unused_ms")
 
 
 def _keeps_as_much(present: TopicSettings, wanted: TopicSettings) -> bool:
@@ -72,18 +72,18 @@ def _drops_more(present: DepthLimit, wanted: DepthLimit) -> bool:
     return (wanted.overflow, wanted.sample_one_in) != (before.overflow, before.sample_one_in)
 
 
-def sets_no_removal(request: Any, caller: Caller, image: MetadataImage) -> bool:
+def keeps_messages(request: Any, caller: Caller, image: MetadataImage) -> bool:
     """Return whether the new work queue (queue group) settings in a SetGroup request keep every record in the log that
     the current settings keep.
     """
-    given: dict[str, Any] = QUEUE_GROUP_SETTINGS.given(request.settings)
+    given: dict[str, Any] = QUEUE_GROUP_SETTINGS.explicit_values(request.settings)
     wanted = QueueSettings(**given)
     existing_group = next((group for group in _groups(image, request.topic) if group.name == request.group), None)
     present = QueueSettings() if existing_group is None else existing_group.own_settings
     if wanted.retention not in (KEEPS_LOG, present.retention):
         return False
     drops = _drops_more(present.depth, wanted.depth) or _loses_more(present, wanted)
-    return not drops or (wanted.retention == KEEPS_LOG and passes_nothing_over(request, caller, image))
+    return not drops or (wanted.retention == KEEPS_LOG and skips_no_messages(request, caller, image))
 
 
 def _loses_more(present: QueueSettings, wanted: QueueSettings) -> bool:
@@ -100,14 +100,14 @@ def _loses_more(present: QueueSettings, wanted: QueueSettings) -> bool:
     return any((getattr(wanted, name) or inf) < (getattr(present, name) or inf) for name in limits)
 
 
-def passes_nothing_over(request: Any, _caller: Caller, image: MetadataImage) -> bool:
+def skips_no_messages(request: Any, _caller: Caller, image: MetadataImage) -> bool:
     """Return whether a request can skip the messages of a work queue (queue group) without deleting records. That is so
     if all queue groups of the topic leave acknowledged messages in the log.
     """
     return all(group.settings.retention == KEEPS_LOG for group in _groups(image, request.topic))
 
 
-def resets_nothing_kept(request: Any, _caller: Caller, image: MetadataImage) -> bool:
+def reset_deletes_nothing(request: Any, _caller: Caller, image: MetadataImage) -> bool:
     """Return whether resetting or deleting a consumer group's offsets cannot delete records. That is so unless a work
     queue (queue group) of the topic uses ``all_groups`` retention, which deletes records once all groups have read
     them.

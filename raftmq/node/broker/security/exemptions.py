@@ -22,7 +22,7 @@ def _is_of_one_group(request: Any, caller: Caller, image: MetadataImage) -> bool
     """Return whether a request affects only one work queue (queue group), and leaves the message in the log for the
     topic's other readers.
     """
-    return bool(request.group) and destructive_requests.passes_nothing_over(request, caller, image)
+    return bool(request.group) and destructive_requests.skips_no_messages(request, caller, image)
 
 
 def _is_own_password(request: Any, caller: Caller, _image: MetadataImage) -> bool:
@@ -40,8 +40,8 @@ def _is_own_password(request: Any, caller: Caller, _image: MetadataImage) -> boo
 
 
 CONDITIONS: Mapping[Exemption, Callable[[Any, Caller, MetadataImage], bool]] = {
-    Exemption.ALTERS_NO_RETENTION: destructive_requests.alters_no_retention,
-    Exemption.CREATES_WHAT_STAYS: destructive_requests.creates_what_stays,
+    Exemption.ALTERS_NO_RETENTION: destructive_requests.keeps_retention,
+    Exemption.CREATES_WHAT_STAYS: destructive_requests.creates_permanent_topic,
     Exemption.DECLARES: lambda request, *_: not request.HasField("replaced_label"),
     Exemption.HAS_NO_GROUPS: lambda request, *_: not request.queue_groups,
     Exemption.IS_ABOUT_CALLER: lambda request, caller, _: request.user == caller.name,
@@ -52,8 +52,8 @@ CONDITIONS: Mapping[Exemption, Callable[[Any, Caller, MetadataImage], bool]] = {
     Exemption.MAY_UNBIND_SOURCES: binding_permissions.may_unbind_sources,
     Exemption.NAMES_A_RESOURCE: lambda request, *_: request.WhichOneof("subject") in ("partition", "group", "queue"),
     Exemption.OMITS_VERIFIERS: lambda request, *_: not request.include_verifiers,
-    Exemption.PASSES_NOTHING_OVER: destructive_requests.passes_nothing_over,
+    Exemption.PASSES_NOTHING_OVER: destructive_requests.skips_no_messages,
     Exemption.RELABELS: lambda request, *_: request.HasField("replaced_label"),
-    Exemption.RESETS_NOTHING_KEPT: destructive_requests.resets_nothing_kept,
-    Exemption.SETS_NO_REMOVAL: destructive_requests.sets_no_removal,
+    Exemption.RESETS_NOTHING_KEPT: destructive_requests.reset_deletes_nothing,
+    Exemption.SETS_NO_REMOVAL: destructive_requests.keeps_messages,
 }

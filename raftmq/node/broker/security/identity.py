@@ -17,13 +17,13 @@ from raftmq.errors import Unauthenticated
 from raftmq.node.broker.security.quotas import client_of
 from raftmq.node.net.interceptor import Context
 from raftmq.node.net.listener_info import DEFAULT_PROFILE, ListenerProfile, current_listener
-from raftmq.node.net.tls_sniffing import origin
+from raftmq.node.net.tls_sniffing import original_peer
 
 _OWN = f"Bearer {PREFIX}"
 
 
 @frozen
-class Client:
+class ClientIdentity:
     """The identity and address of a call's client."""
 
     caller: Caller
@@ -56,10 +56,10 @@ class Identification:
         self._enforced = enforced
         self._by_certificate: dict[bytes, Caller] = {}
 
-    async def client(self, context: Context) -> Client:
+    async def identify_client(self, context: Context) -> ClientIdentity:
         """Identify the client. Raises Unauthenticated for a bad credential, or InvalidArgument for a bad client id."""
         metadata = context.invocation_metadata() or ()
-        peer = origin(context.peer())
+        peer = original_peer(context.peer())
         quota = client_of(metadata, peer)
         address = address_of(peer)
         client_address.set(address)
@@ -68,13 +68,13 @@ class Identification:
         if (authorization and self._enforced) or authorization.startswith(_OWN):
             if self._enforced and not authorization.lower().startswith("bearer "):
                 self._check_encryption(context)
-            client = Client(ANONYMOUS, "", address, authorization)
+            client = ClientIdentity(ANONYMOUS, "", address, authorization)
             caller = await self.check(client)
-            return Client(caller, caller.name, address, authorization)
-        caller = self._of_certificate(context) if self._has_tls else ANONYMOUS
-        return Client(caller, caller.name if self._enforced and caller.name else quota, address)
+            return ClientIdentity(caller, caller.name, address, authorization)
+        caller = self._caller_from_certificate(context) if self._has_tls else ANONYMOUS
+        return ClientIdentity(caller, caller.name if self._enforced and caller.name else quota, address)
 
-    async def check(self, client: Client) -> Caller:
+    async def check(self, client: ClientIdentity) -> Caller:
         """Recheck the credential of a long-running call and return its caller. Raises Unauthenticated if the credential
         is no longer valid.
         """
@@ -83,7 +83,7 @@ class Identification:
         accepts_passwords = self._profile.accepts_passwords(is_encrypted=self._has_tls)
         return await self._authenticator.identify(client.authorization, client.address, is_encrypted=accepts_passwords)
 
-    def _of_certificate(self, context: Context) -> Caller:
+    def _caller_from_certificate(self, context: Context) -> Caller:
         """Return the caller that the client's certificate identifies."""
         shown = context.auth_context()
         for pem in shown.get("x509_pem_cert", ()):
@@ -91,8 +91,8 @@ class Identification:
             if caller is None:
                 if len(self._by_certificate) >= 1_000:
                     self._by_certificate.clear()
-                caller = self._by_certificate[pem] = Caller.let_in(self._name_in(shown, pem))
-                self._profile.certificate_watch.saw_pem(caller.name, pem)
+                caller = self._by_certificate[pem] = Caller.authenticated(self._name_in(shown, pem))
+                self._profile.certificate_watch.note_pem(caller.name, pem)
             return caller
         return ANONYMOUS
 

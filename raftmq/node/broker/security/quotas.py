@@ -76,7 +76,7 @@ class Quotas:
 
     def admit(self, client: str, method: AnyRpc, size: int) -> None:
         """Charge a request of `size` bytes to the client's quotas. Raises QuotaExceeded."""
-        quota, wait_s = self._worst(client, method, _quotas_checked_for(method))
+        quota, wait_s = self._longest_wait(client, method, _quotas_checked_for(method))
         if wait_s > 0:
             self.refused[quota] += 1
             self._note(client, quota)
@@ -85,17 +85,17 @@ class Quotas:
                 retry_after_ms=int(wait_s * 1000) + 1,
                 metadata={"client": client, "quota": quota},
             )
-        self.take(client, method, size)
+        self.charge_request(client, method, size)
 
-    def answered(self, client: str, method: AnyRpc, size: int) -> None:
+    def charge_response(self, client: str, method: AnyRpc, size: int) -> None:
         """Charge a response of `size` bytes to the client's fetch quota, if the method is a fetch."""
         if method.fetches:
             self._charge(client, "fetch_bytes_per_s", size)
 
-    async def until_admitted(self, client: str, method: AnyRpc, size: int) -> None:
+    async def wait_and_charge(self, client: str, method: AnyRpc, size: int) -> None:
         """Wait until the client's quotas allow a request of `size` bytes, and then charge the request to them."""
         await self._wait_for_quota(client, method, _quotas_checked_for(method))
-        self.take(client, method, size)
+        self.charge_request(client, method, size)
 
     def fetch_allowance(self, client: str) -> float:
         """Return how many bytes the fetch quota of `client` allows now: 0 if the client must wait, and infinity if no
@@ -104,7 +104,7 @@ class Quotas:
         quota = self._quota_of(client)
         if quota is None or (bucket := self._buckets_of(client, quota).get("fetch_bytes_per_s")) is None:
             return inf
-        return 0 if bucket.wait_s(quota.fetch_bytes_per_s * self._share(), self._now()) else bucket.balance
+        return 0 if bucket.wait_s(quota.fetch_bytes_per_s * self._node_share(), self._now()) else bucket.balance
 
     async def wait_for_quota(self, client: str, method: AnyRpc) -> None:
         """Wait until the quota of `client` allows another response of `method` to be sent."""
@@ -112,23 +112,25 @@ class Quotas:
             await self._wait_for_quota(client, method, ("fetch_bytes_per_s",))
 
     async def _wait_for_quota(self, client: str, method: AnyRpc, names: Sequence[str]) -> None:
-        quota, wait_s = self._worst(client, method, names)
+        quota, wait_s = self._longest_wait(client, method, names)
         if wait_s > 0:
             self.delayed[quota] += 1
             self._note(client, quota)
         while wait_s > 0:
             await asyncio.sleep(min(wait_s, 1.0))  # quotas may have been raised meanwhile
-            quota, wait_s = self._worst(client, method, names)
+            quota, wait_s = self._longest_wait(client, method, names)
 
-    async def paced(self, requests: AsyncIterator[bytes], client: str, method: AnyRpc) -> AsyncIterator[bytes]:
+    async def throttle_stream(
+        self, requests: AsyncIterator[bytes], client: str, method: AnyRpc
+    ) -> AsyncIterator[bytes]:
         """Yield the messages of a stream, throttled to the quota of `client`."""
         async for data in requests:
             if self.active:
-                await self.until_admitted(client, method, len(data))
+                await self.wait_and_charge(client, method, len(data))
             yield data
             del data  # the next one may be a long time in coming
 
-    def recently_held(self, within_s: float) -> list[tuple[str, str]]:
+    def recently_throttled(self, within_s: float) -> list[tuple[str, str]]:
         """Return (client, quota name) for the recently throttled clients, most recent first."""
         since = self._now() - within_s
         return [(client, quota) for client, (at, quota) in reversed(self.held.items()) if at >= since]
@@ -141,9 +143,9 @@ class Quotas:
 
     def allows(self, client: str, method: AnyRpc) -> bool:
         """Return whether the client's quotas allow a request now. This charges nothing."""
-        return not self._worst(client, method, _quotas_checked_for(method))[1]
+        return not self._longest_wait(client, method, _quotas_checked_for(method))[1]
 
-    def take(self, client: str, method: AnyRpc, size: int) -> None:
+    def charge_request(self, client: str, method: AnyRpc, size: int) -> None:
         """Charge a request of `size` bytes that the client's quotas have allowed."""
         if method.free:
             return
@@ -151,13 +153,13 @@ class Quotas:
         if method.produces:
             self._charge(client, "produce_bytes_per_s", size)
 
-    def _worst(self, client: str, method: AnyRpc, names: Sequence[str]) -> tuple[str, float]:
+    def _longest_wait(self, client: str, method: AnyRpc, names: Sequence[str]) -> tuple[str, float]:
         """Return the exceeded quota for which the client must wait longest, and that wait in seconds, or ("", 0.0)."""
         quota = self._quota_of(client)
         if quota is None or method.free:
             return "", 0.0
         now = self._now()
-        share = self._share()
+        share = self._node_share()
         buckets = self._buckets_of(client, quota)
         worst = ("", 0.0)
         for name in names:
@@ -169,7 +171,7 @@ class Quotas:
 
     def _charge(self, client: str, name: str, amount: int) -> None:
         quota = self._quota_of(client)
-        if quota is None or not (rate := getattr(quota, name) * self._share()):
+        if quota is None or not (rate := getattr(quota, name) * self._node_share()):
             return
         buckets = self._buckets_of(client, quota)
         bucket = buckets.get(name)
@@ -181,7 +183,7 @@ class Quotas:
         quotas = self._controller.image.quotas
         return quotas.get(client) or next(filter(None, map(quotas.get, (*_other_names(client), DEFAULT))), None)
 
-    def _share(self) -> float:
+    def _node_share(self) -> float:
         nodes = self._controller.image.nodes.values()
         return 1 / max(1, sum(not node.fenced for node in nodes))
 
@@ -216,14 +218,14 @@ class Allowance:
         self._budget.take(size)
         self._taken += size
 
-    def give_back(self, size: int) -> None:
+    def release(self, size: int) -> None:
         """Release the memory of answered requests that total `size` bytes."""
-        self._budget.give(size)
+        self._budget.release(size)
         self._taken -= size
 
     def end(self) -> None:
         """Release the memory of all requests still in flight, because the stream has ended."""
-        self.give_back(self._taken)
+        self.release(self._taken)
 
 
 def client_of(metadata: Iterable[tuple[str, str | bytes]] | None, peer: str) -> str:

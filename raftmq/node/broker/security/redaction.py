@@ -17,12 +17,12 @@ from raftmq.node.partition.leader.queue_full import hide_group
 from raftmq.v1 import exchanges_pb2
 
 
-def redacted(error: QueueFull, sees: Sees) -> QueueFull:
+def redact_error(error: QueueFull, sees: Sees) -> QueueFull:
     """Return `error` without the names of consumer groups and queues that the caller may not see."""
     return hide_group(error, partial(sees, Resource.GROUP))
 
 
-def retelling(settle: Respond, sees: Sees) -> Respond:
+def with_redaction(settle: Respond, sees: Sees) -> Respond:
     """Wrap the response callback `settle` so that its errors omit the names of consumer groups and queues that the
     caller may not see.
     """
@@ -31,12 +31,12 @@ def retelling(settle: Respond, sees: Sees) -> Respond:
         try:
             return made()
         except QueueFull as error:
-            raise redacted(error, sees) from None
+            raise redact_error(error, sees) from None
 
     return lambda made: settle(partial(outcome, made))
 
 
-def retell_results(response: exchanges_pb2.PublishResponse, sees: Sees) -> None:
+def redact_results(response: exchanges_pb2.PublishResponse, sees: Sees) -> None:
     """Remove the names of consumer groups and queues that the publisher may not see from the queue-full errors in a
     Publish response. The appends ran with the cluster's own permissions, so their errors were not redacted.
     """
@@ -46,4 +46,4 @@ def retell_results(response: exchanges_pb2.PublishResponse, sees: Sees) -> None:
             if part.HasField("error"):
                 error = grpc_status.from_message(part.error)
                 if isinstance(error, QueueFull):
-                    part.error.CopyFrom(grpc_status.to_message(redacted(error, sees)))
+                    part.error.CopyFrom(grpc_status.to_message(redact_error(error, sees)))

@@ -5,7 +5,7 @@ from __future__ import annotations
 from raftmq.common import rpc_methods
 from raftmq.errors import UnknownExchange
 from raftmq.health.assessment import count
-from raftmq.node.monitoring.plans.plan_builder import Draft, PlanContext, command, unless_changed
+from raftmq.node.monitoring.plans.plan_builder import Draft, PlanContext, command, unchanged_check
 from raftmq.v1 import exchanges_pb2
 
 
@@ -43,7 +43,7 @@ async def delete_exchange(planning: PlanContext, request: exchanges_pb2.DeleteEx
             "Topics and their records are kept. Publishing to the exchange will fail.",
             *["Bindings from other exchanges to it will be removed too."] * request.force,
         ],
-        guard=unless_changed(look, exchange, "its bindings have changed"),
+        guard=unchanged_check(look, exchange, "its bindings have changed"),
     )
 
 

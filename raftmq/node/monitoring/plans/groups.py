@@ -9,8 +9,8 @@ from typing import Any
 
 from raftmq.common import rpc_methods
 from raftmq.errors import GroupNotEmpty, PreconditionFailed
-from raftmq.health.assessment import count, duration
-from raftmq.node.monitoring.plans.plan_builder import Draft, PlanContext, command, unless_changed
+from raftmq.health.assessment import count, format_duration
+from raftmq.node.monitoring.plans.plan_builder import Draft, PlanContext, command, unchanged_check
 from raftmq.v1 import groups_pb2, transactions_pb2
 
 PARTITIONS_SHOWN = 8
@@ -57,16 +57,16 @@ async def reset_offsets(planning: PlanContext, request: groups_pb2.ResetOffsetsR
         f"The offsets of {request.group} in {request.topic.topic} will be reset"
         + (f": {', '.join(effects)}." if effects else "."),
         rpc_methods.RESET_OFFSETS,
-        _pinned(request, offsets) if to == "latest" else [request],
+        _reset_requests_by_offset(request, offsets) if to == "latest" else [request],
         "Reset the offsets.",
         _reset_command(request),
         lines,
         skipped > 0,
-        unless_changed(look, facts(offsets), "the group's offsets or the topic's records have changed"),
+        unchanged_check(look, facts(offsets), "the group's offsets or the topic's records have changed"),
     )
 
 
-def _pinned(
+def _reset_requests_by_offset(
     request: groups_pb2.ResetOffsetsRequest, offsets: Sequence[groups_pb2.ResetOffset]
 ) -> list[groups_pb2.ResetOffsetsRequest]:
     """Build one reset request for each distinct target offset, listing the partitions that are reset to that offset."""
@@ -121,7 +121,7 @@ async def delete_consumer_group(planning: PlanContext, request: groups_pb2.Delet
         command("group delete", request.group),
         ["The records are kept. A consumer that joins the group again starts without offsets."],
         loses_data=True,
-        guard=unless_changed(look, await look(planning), "the group has committed new offsets"),
+        guard=unchanged_check(look, await look(planning), "the group has committed new offsets"),
     )
 
 
@@ -145,12 +145,13 @@ async def abort_transaction(planning: PlanContext, request: transactions_pb2.Abo
     if described.transaction.state != transactions_pb2.TRANSACTION_STATE_OPEN:
         raise PreconditionFailed(f"transaction {request.id} is not open", field="id")
     return Draft(
-        f"Transaction {request.id} will be aborted after {duration(described.transaction.open_for.ToMilliseconds())}.",
+        f"Transaction {request.id} will be aborted after "
+        f"{format_duration(described.transaction.open_for.ToMilliseconds())}.",
         rpc_methods.ABORT_TRANSACTION,
         [request],
         lambda answers: "Aborted the transaction." if answers[0].was_open else "The transaction had already ended.",
         command("transaction abort", request.id),
         ["Its writes will be discarded, blocked consumers will continue, and its application will get an error."],
         loses_data=True,
-        guard=unless_changed(look, which(described), "that transaction has ended"),
+        guard=unchanged_check(look, which(described), "that transaction has ended"),
     )

@@ -11,8 +11,8 @@ from typing import Any
 from raftmq.common import rpc_methods
 from raftmq.common.rpc import Method, RequestT
 from raftmq.errors import InvalidArgument, PreconditionFailed
-from raftmq.health.assessment import count, duration
-from raftmq.node.monitoring.plans.plan_builder import Draft, PlanContext, command, unless_changed
+from raftmq.health.assessment import count, format_duration
+from raftmq.node.monitoring.plans.plan_builder import Draft, PlanContext, command, unchanged_check
 from raftmq.v1 import cluster_pb2
 
 
@@ -64,17 +64,17 @@ async def balance(planning: PlanContext, request: cluster_pb2.BalanceRequest) ->
 async def _operation(
     planning: PlanContext, method: Method[RequestT, Any], request: RequestT, summary: str, line: str
 ) -> Draft:
-    def moved(plan: cluster_pb2.OperationPlan) -> list[tuple[str, int, int]]:
+    def planned_moves(plan: cluster_pb2.OperationPlan) -> list[tuple[str, int, int]]:
         """Return the planned replica moves without their target nodes, which are chosen only when each move starts."""
         return sorted((move.topic, move.partition, move.from_node_id) for move in plan.moves)
 
     async def look(planning: PlanContext) -> list[tuple[str, int, int]]:
-        return moved((await planning.validate(method, deepcopy(request))).operation.plan)
+        return planned_moves((await planning.validate(method, deepcopy(request))).operation.plan)
 
     plan = (await planning.validate(method, request)).operation.plan
     size = sum(move.bytes for move in plan.moves)
     time_ms = plan.duration.ToMilliseconds()
-    cost = f"{size / 1e6:,.1f} MB, in about {duration(max(1000, time_ms))}"
+    cost = f"{size / 1e6:,.1f} MB, in about {format_duration(max(1000, time_ms))}"
     verb = "moved" if any(move.from_node_id and move.to_node_id for move in plan.moves) else "added or removed"
     lines = [f"{count(len(plan.moves), 'replica')} will be {verb}: {cost}."]
     lines = lines if plan.moves else ["No replicas will be moved."]
@@ -84,11 +84,11 @@ async def _operation(
         for share in plan.shares
         if (share.replicas, share.leaders) != (share.replicas_after, share.leaders_after)
     ]
-    guard = unless_changed(look, moved(plan), "different replicas would be moved now")
-    return Draft(summary, method, [request], _begun, line, lines, guard=guard)
+    guard = unchanged_check(look, planned_moves(plan), "different replicas would be moved now")
+    return Draft(summary, method, [request], _operation_started_text, line, lines, guard=guard)
 
 
-def _begun(answers: Sequence[Any]) -> str:
+def _operation_started_text(answers: Sequence[Any]) -> str:
     number = answers[0].operation.operation_id
     return f"Operation {number} has started." if number else "There was nothing to do."
 
@@ -132,5 +132,5 @@ async def cancel_operation(planning: PlanContext, request: cluster_pb2.CancelOpe
         f"Operation {number} is being cancelled.",
         command("cluster operations cancel", number),
         ["Completed moves are not reverted."],
-        guard=unless_changed(runs, True, "the operation has ended, or is being cancelled"),
+        guard=unchanged_check(runs, True, "the operation has ended, or is being cancelled"),
     )

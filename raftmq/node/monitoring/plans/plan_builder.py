@@ -28,8 +28,8 @@ class PlanContext:
         self._context = CallContext(context.deadline, context.caller)
 
     @property
-    def sees(self) -> Sees:
-        return self._calls.sees(self._context.caller)
+    def visibility_filter(self) -> Sees:
+        return self._calls.visibility_filter(self._context.caller)
 
     def may(self, method: Method[RequestT, Any], request: RequestT) -> bool:
         """Return whether the caller is allowed to make this call."""
@@ -46,7 +46,7 @@ class PlanContext:
         try:
             self._calls.check(method, request, self._context.caller)
         except RaftmqError as error:
-            await self._audited(method, request, _raising(error))
+            await self._audit_call(method, request, _raise_error(error))
 
     async def read(self, method: Method[RequestT, ResponseT], request: RequestT) -> ResponseT:
         """Make a call that changes nothing, as the caller."""
@@ -70,16 +70,16 @@ class PlanContext:
 
     async def change(self, method: Method[RequestT, ResponseT], request: RequestT) -> ResponseT:
         """Make the call as the caller, and audit it."""
-        return await self._audited(method, request, self._calls.call(method, request, self._context))
+        return await self._audit_call(method, request, self._calls.call(method, request, self._context))
 
-    async def _audited(self, method: AnyMethod, request: Message, operation: Awaitable[ResponseT]) -> ResponseT:
+    async def _audit_call(self, method: AnyMethod, request: Message, operation: Awaitable[ResponseT]) -> ResponseT:
         authorizer = self._calls.authorizer
         if authorizer is None or not method.is_administrative:
             return await operation
-        return await authorizer.noted(method, request, self._context.caller, operation)
+        return await authorizer.audit_call(method, request, self._context.caller, operation)
 
 
-async def _raising(error: RaftmqError) -> Message:
+async def _raise_error(error: RaftmqError) -> Message:
     raise error
 
 
@@ -103,11 +103,11 @@ class Draft:
     """A check that raises PlanOutdated if the plan's description is no longer true."""
 
 
-def outdated(why: str) -> PlanOutdated:
+def outdated_error(why: str) -> PlanOutdated:
     return PlanOutdated(f"nothing was changed, because the plan is out of date: {why}", field="plan_id")
 
 
-def unless_changed(
+def unchanged_check(
     look: Callable[[PlanContext], Awaitable[object]], seen: object, why: str
 ) -> Callable[[PlanContext], Awaitable[None]]:
     """Return a check that rejects a previewed change if the cluster has changed since the preview. The check calls
@@ -116,7 +116,7 @@ def unless_changed(
 
     async def guard(planning: PlanContext) -> None:
         if await look(planning) != seen:
-            raise outdated(why)
+            raise outdated_error(why)
 
     return guard
 
@@ -137,7 +137,7 @@ def command(verb: str, *arguments: object, **options: object) -> str:
     return shlex.join(["raftmq", *verb.split(), *names, *words])
 
 
-def parsed(schema: Schema[Any], words: Sequence[str]) -> dict[str, Value]:
+def parse_settings(schema: Schema[Any], words: Sequence[str]) -> dict[str, Value]:
     """Parse settings in command-line syntax. Raise InvalidArgument if one is invalid."""
     try:
         return schema.parse(words)

@@ -11,7 +11,7 @@ from raftmq.common import grpc_status, rpc_methods
 from raftmq.common.auth.acl_rules import Resource
 from raftmq.core.metadata.queue_groups import QueueGroupRecord
 from raftmq.errors import AlreadyExists, InvalidArgument, Outcome, PreconditionFailed, Unavailable
-from raftmq.health.assessment import count, numbers
+from raftmq.health.assessment import count, format_numbers
 from raftmq.node.broker.protocol_queue_names import declared_name, queue_name
 from raftmq.node.broker.queues.admin import OFFSETS_MAX
 from raftmq.node.broker.queues.groups import QueueGroupMethods, settings_to_proto
@@ -22,10 +22,10 @@ from raftmq.node.monitoring.plans.plan_builder import (
     PlanContext,
     are,
     command,
-    outdated,
-    parsed,
+    outdated_error,
+    parse_settings,
     setting_lines,
-    unless_changed,
+    unchanged_check,
 )
 from raftmq.settings import QUEUE_GROUP_SETTINGS, QueueSettings
 from raftmq.v1 import monitoring_pb2, plans_pb2, queue_pb2
@@ -37,7 +37,7 @@ DESTINATIONS_SHOWN = 10
 
 
 async def create_queue_group(planning: PlanContext, change: plans_pb2.QueueGroupChange) -> Draft:
-    values: dict[str, Any] = parsed(QUEUE_GROUP_SETTINGS, change.settings)
+    values: dict[str, Any] = parse_settings(QUEUE_GROUP_SETTINGS, change.settings)
     settings = QueueSettings(**values)
     request = queue_pb2.SetGroupRequest(topic=change.topic, group=change.group, settings=settings_to_proto(settings))
     await planning.validate(rpc_methods.SET_GROUP, request)
@@ -45,7 +45,7 @@ async def create_queue_group(planning: PlanContext, change: plans_pb2.QueueGroup
     if await look(planning) is not None:
         raise AlreadyExists(f"topic {change.topic} already has a queue group {change.group}", field="group")
     begin = "at the first record" if settings.start == "earliest" else "with new records"
-    losses = _losses(QueueSettings(), settings)
+    losses = _loss_warnings(QueueSettings(), settings)
     return Draft(
         f"Queue group {change.group} will be created on topic {change.topic}, starting {begin}.",
         rpc_methods.SET_GROUP,
@@ -54,12 +54,12 @@ async def create_queue_group(planning: PlanContext, change: plans_pb2.QueueGroup
         _set_command(change, values),
         [*setting_lines(QUEUE_GROUP_SETTINGS, values), *losses],
         bool(losses),
-        unless_changed(look, None, "the group has been created in the meantime"),
+        unchanged_check(look, None, "the group has been created in the meantime"),
     )
 
 
 async def alter_queue_group(planning: PlanContext, change: plans_pb2.QueueGroupChange) -> Draft:
-    values: dict[str, Any] = parsed(QUEUE_GROUP_SETTINGS, change.settings)
+    values: dict[str, Any] = parse_settings(QUEUE_GROUP_SETTINGS, change.settings)
     request = queue_pb2.SetGroupRequest(topic=change.topic, group=change.group)
     await planning.authorize(rpc_methods.SET_GROUP, request)
     if not values:
@@ -78,7 +78,7 @@ async def alter_queue_group(planning: PlanContext, change: plans_pb2.QueueGroupC
     elif values == {"paused": False}:
         summary = f"Delivery to {label} will resume."
         outcome = f"Resumed {label}."
-    losses = _losses(group.own_settings, after)
+    losses = _loss_warnings(group.own_settings, after)
     return Draft(
         summary,
         rpc_methods.SET_GROUP,
@@ -87,11 +87,11 @@ async def alter_queue_group(planning: PlanContext, change: plans_pb2.QueueGroupC
         _set_command(change, values),
         [*setting_lines(QUEUE_GROUP_SETTINGS, values, group.settings), *losses],
         bool(losses),
-        _the_same(change.topic, group),
+        _same_group_check(change.topic, group),
     )
 
 
-def _losses(before: QueueSettings, after: QueueSettings) -> list[str]:
+def _loss_warnings(before: QueueSettings, after: QueueSettings) -> list[str]:
     losses = []
     if after.retention not in ("log", before.retention):
         losses.append("Acknowledged records will be deleted from the topic.")
@@ -110,7 +110,7 @@ def _drops_on_overflow(settings: QueueSettings) -> bool:
 
 
 def _set_command(change: plans_pb2.QueueGroupChange, values: dict[str, Any]) -> str:
-    return command("queue set", change.topic, change.group, *QUEUE_GROUP_SETTINGS.words(values))
+    return command("queue set", change.topic, change.group, *QUEUE_GROUP_SETTINGS.format_assignments(values))
 
 
 async def delete_queue_group(planning: PlanContext, queue: monitoring_pb2.QueueSubject) -> Draft:
@@ -125,7 +125,7 @@ async def delete_queue_group(planning: PlanContext, queue: monitoring_pb2.QueueS
         command("queue delete", queue.topic, queue.group),
         ["The records stay in the topic. Workers that keep running recreate the group, with the default settings."],
         loses_data=True,
-        guard=_the_same(queue.topic, group),
+        guard=_same_group_check(queue.topic, group),
     )
 
 
@@ -150,7 +150,7 @@ async def close_breaker(planning: PlanContext, request: queue_pb2.ResumeGroupReq
 async def purge(planning: PlanContext, request: queue_pb2.PurgeRequest) -> Draft:
     await planning.authorize(rpc_methods.PURGE, request)
     group = _group(planning, request.topic, request.group)
-    waiting = await _waiting(planning, request.topic, request.group, request.partitions)
+    waiting = await _count_waiting(planning, request.topic, request.group, request.partitions)
     return Draft(
         f"All waiting messages of {_label(planning, request.topic, group.name)} will be purged: {waiting:,} now, "
         "plus any that arrive meanwhile.",
@@ -160,11 +160,11 @@ async def purge(planning: PlanContext, request: queue_pb2.PurgeRequest) -> Draft
         command("queue purge", request.topic, request.group, partition=list(request.partitions)),
         ["Dead letters and unacknowledged messages are kept. Other groups are not affected."],
         loses_data=True,
-        guard=_the_same(request.topic, group),
+        guard=_same_group_check(request.topic, group),
     )
 
 
-async def _waiting(planning: PlanContext, topic: str, group: str, partitions: Sequence[int] = ()) -> int:
+async def _count_waiting(planning: PlanContext, topic: str, group: str, partitions: Sequence[int] = ()) -> int:
     """Return the number of a queue's messages that are neither in flight nor dead-lettered."""
     request = queue_pb2.DescribeGroupRequest(topic=topic, group=group, partitions=partitions)
     parts = (await planning.read_as_node(rpc_methods.DESCRIBE_GROUP, request)).partitions
@@ -181,13 +181,13 @@ def _group(planning: PlanContext, topic: str, name: str) -> QueueGroupRecord:
 
 
 async def _identity(topic: str, name: str, planning: PlanContext) -> tuple[int, int] | None:
-    group = planning.view.controller.queue_groups.known(topic, name)
+    group = planning.view.controller.queue_groups.find_group(topic, name)
     return None if group is None else (group.id, group.version)
 
 
-def _the_same(topic: str, group: QueueGroupRecord) -> Any:
+def _same_group_check(topic: str, group: QueueGroupRecord) -> Any:
     why = f"queue group {group.name} was altered, or recreated"
-    return unless_changed(partial(_identity, topic, group.name), (group.id, group.version), why)
+    return unchanged_check(partial(_identity, topic, group.name), (group.id, group.version), why)
 
 
 # -- dead letters ------------------------------------------------------------------------------------------------------
@@ -195,8 +195,8 @@ def _the_same(topic: str, group: QueueGroupRecord) -> Any:
 
 async def redrive(planning: PlanContext, change: plans_pb2.LettersChange) -> Draft:
     await planning.authorize(rpc_methods.REDRIVE, queue_pb2.RedriveRequest(topic=change.topic, group=change.group))
-    counted = await _counted(planning, change, redrivable=True)
-    requests = _pinned(queue_pb2.RedriveRequest, change, counted)
+    counted = await _count_dead_letters(planning, change, redrivable=True)
+    requests = _requests_for_previewed(queue_pb2.RedriveRequest, change, counted)
     number = sum(request.max_messages for request in requests)
     details = _details(counted, counted.total - counted.looping - number)
     if counted.looping:
@@ -208,7 +208,7 @@ async def redrive(planning: PlanContext, change: plans_pb2.LettersChange) -> Dra
         partial(_outcome, "redriven", "Redrove", number),
         _command("redrive", change, counted),
         details,
-        guard=partial(_still_parked, requests),
+        guard=partial(_check_still_parked, requests),
     )
 
 
@@ -216,8 +216,8 @@ async def drop(planning: PlanContext, change: plans_pb2.LettersChange) -> Draft:
     await planning.authorize(
         rpc_methods.DROP_PARKED, queue_pb2.DropParkedRequest(topic=change.topic, group=change.group)
     )
-    counted = await _counted(planning, change, redrivable=False)
-    requests = _pinned(queue_pb2.DropParkedRequest, change, counted)
+    counted = await _count_dead_letters(planning, change, redrivable=False)
+    requests = _requests_for_previewed(queue_pb2.DropParkedRequest, change, counted)
     number = sum(request.max_messages for request in requests)
     return Draft(
         f"{count(number, 'dead letter')} will be dropped permanently from {change.group}.",
@@ -227,7 +227,7 @@ async def drop(planning: PlanContext, change: plans_pb2.LettersChange) -> Draft:
         _command("drop", change, counted),
         _details(counted, counted.total - number),
         loses_data=True,
-        guard=partial(_still_parked, requests),
+        guard=partial(_check_still_parked, requests),
     )
 
 
@@ -236,11 +236,11 @@ async def move_back(planning: PlanContext, request: queue_pb2.MoveBackRequest) -
     group = _group(planning, request.topic, request.group)
     image = planning.view.image
     origins = origins_of(image, request.topic)
-    warning = check_duplicates(image, origins, planning.sees, allow=request.allow_duplicates)
+    warning = check_duplicates(image, origins, planning.visibility_filter, allow=request.allow_duplicates)
     request.allow_duplicates = bool(warning)  # a plan accepts duplicates only if it has warned of them
     by_name = {origin.topic.name: origin.topic for origin in origins}
-    topics = [topic for name, topic in by_name.items() if planning.sees(Resource.TOPIC, name)]
-    waiting = await _waiting(planning, request.topic, request.group)
+    topics = [topic for name, topic in by_name.items() if planning.visibility_filter(Resource.TOPIC, name)]
+    waiting = await _count_waiting(planning, request.topic, request.group)
     limit = request.max_messages
     if not waiting:
         raise PreconditionFailed("the dead-letter queue has no messages to move", field="topic")
@@ -266,11 +266,11 @@ async def move_back(planning: PlanContext, request: queue_pb2.MoveBackRequest) -
         command("queue move-back", request.topic, request.group, max=limit or None, allow_duplicates=bool(warning)),
         details,
         loses_data=drops,
-        guard=_the_same(request.topic, group),
+        guard=_same_group_check(request.topic, group),
     )
 
 
-async def _counted(
+async def _count_dead_letters(
     planning: PlanContext, change: plans_pb2.LettersChange, *, redrivable: bool
 ) -> monitoring_pb2.CountDeadLettersResponse:
     request = monitoring_pb2.CountDeadLettersRequest(
@@ -286,7 +286,7 @@ async def _counted(
     )
     if counted.silent_partitions:
         raise Unavailable(
-            f"partitions {numbers(counted.silent_partitions, ', ')} are not responding: select another partition"
+            f"partitions {format_numbers(counted.silent_partitions, ', ')} are not responding: select another partition"
         )
     if not counted.chosen:
         looping = f": {are(counted.looping, 'dead letter')} at the queue's redrives_max" * (counted.looping > 0)
@@ -300,7 +300,7 @@ def _partition(change: plans_pb2.LettersChange) -> int | None:
     return change.partition if change.HasField("partition") else None
 
 
-def _pinned(
+def _requests_for_previewed(
     kind: type[Any], change: plans_pb2.LettersChange, counted: monitoring_pb2.CountDeadLettersResponse
 ) -> list[Any]:
     """Build requests that select, by offset, exactly the dead letters shown in a preview. A message that is
@@ -319,7 +319,7 @@ def _pinned(
     return requests
 
 
-async def _still_parked(requests: Sequence[Any], planning: PlanContext) -> None:
+async def _check_still_parked(requests: Sequence[Any], planning: PlanContext) -> None:
     gone = 0
     for request in requests:
         pinned = monitoring_pb2.LetterFilter(offsets=request.filter.offsets, parked_before=request.filter.parked_before)
@@ -328,7 +328,7 @@ async def _still_parked(requests: Sequence[Any], planning: PlanContext) -> None:
         )
         gone += request.max_messages - (await planning.read_as_node(rpc_methods.COUNT_DEAD_LETTERS, asked)).total
     if gone:
-        raise outdated(f"{gone:,} of the selected dead letters have already been redriven or dropped")
+        raise outdated_error(f"{gone:,} of the selected dead letters have already been redriven or dropped")
 
 
 def _details(counted: monitoring_pb2.CountDeadLettersResponse, beyond: int) -> list[str]:

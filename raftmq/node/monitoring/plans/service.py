@@ -29,7 +29,7 @@ from raftmq.node.broker.dispatch.method_table import AtNode, MethodHandler, unar
 from raftmq.node.broker.dispatch.request_validation import milliseconds
 from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.monitoring.plans import exchanges, groups, nodes, queues, topics
-from raftmq.node.monitoring.plans.plan_builder import Draft, PlanContext, outdated
+from raftmq.node.monitoring.plans.plan_builder import Draft, PlanContext, outdated_error
 from raftmq.v1 import plans_pb2
 
 KEPT_S = 15 * 60
@@ -95,7 +95,7 @@ class PlanService:
             error.outcome = Outcome.NOT_APPLIED
             raise
         plan = plans_pb2.Plan(
-            plan_id=self._keep(draft, self._owner(context)),
+            plan_id=self._store_plan(draft, self._owner(context)),
             summary=draft.summary,
             details=draft.details,
             loses_data=draft.loses_data,
@@ -104,7 +104,7 @@ class PlanService:
         )
         return plans_pb2.MakePlanResponse(header=self._view.controller_header(), plan=plan)
 
-    def _keep(self, draft: Draft, owner: str) -> str:
+    def _store_plan(self, draft: Draft, owner: str) -> str:
         """Store a previewed change (plan) and return its id. At the limit, evict the oldest plan of the owner who has
         the most.
         """
@@ -137,8 +137,8 @@ class PlanService:
             await _check(kept.draft, PlanContext(self._view, self._dispatcher, context))
             return response
         if kept.applied is None:
-            planning = PlanContext(self._view, self._dispatcher, CallContext.starting(APPLY_MS, context.caller))
-            kept.applied = asyncio.create_task(_carry_out(kept.draft, planning), name="plan")
+            planning = PlanContext(self._view, self._dispatcher, CallContext.for_new_call(APPLY_MS, context.caller))
+            kept.applied = asyncio.create_task(_execute_plan(kept.draft, planning), name="plan")
         outcome = await asyncio.shield(kept.applied)
         if isinstance(outcome, RaftmqError):
             if outcome.outcome is Outcome.NOT_APPLIED:
@@ -155,10 +155,10 @@ async def _check(draft: Draft, planning: PlanContext) -> None:
         try:
             await draft.guard(planning)
         except (NotFound, UnexpectedVersion) as error:
-            raise outdated(error.message) from None
+            raise outdated_error(error.message) from None
 
 
-async def _carry_out(draft: Draft, planning: PlanContext) -> str | RaftmqError:
+async def _execute_plan(draft: Draft, planning: PlanContext) -> str | RaftmqError:
     answers: list[Any] = []
     try:
         await _check(draft, planning)
@@ -166,7 +166,7 @@ async def _carry_out(draft: Draft, planning: PlanContext) -> str | RaftmqError:
             answers.append(await planning.change(draft.method, request))  # noqa: PERF401  they count after an error
         return draft.outcome if isinstance(draft.outcome, str) else draft.outcome(answers)
     except UnexpectedVersion as error:
-        return outdated(error.message)
+        return outdated_error(error.message)
     except RaftmqError as error:
         if answers:
             error.outcome = Outcome.UNKNOWN

@@ -10,13 +10,20 @@ from raftmq.common import rpc_methods
 from raftmq.common.auth.acl_rules import Resource
 from raftmq.errors import InvalidArgument
 from raftmq.health.assessment import count
-from raftmq.node.monitoring.plans.plan_builder import Draft, PlanContext, command, parsed, setting_lines, unless_changed
+from raftmq.node.monitoring.plans.plan_builder import (
+    Draft,
+    PlanContext,
+    command,
+    parse_settings,
+    setting_lines,
+    unchanged_check,
+)
 from raftmq.settings import TOPIC_SETTINGS, TopicSettings
 from raftmq.v1 import admin_pb2, broker_pb2, plans_pb2
 
 
 async def create_topic(planning: PlanContext, change: plans_pb2.TopicChange) -> Draft:
-    values = parsed(TOPIC_SETTINGS, change.settings)
+    values = parse_settings(TOPIC_SETTINGS, change.settings)
     request = admin_pb2.CreateTopicRequest(
         name=change.name, partitions=change.partitions, replication_factor=change.replication_factor
     )
@@ -32,7 +39,7 @@ async def create_topic(planning: PlanContext, change: plans_pb2.TopicChange) -> 
         command(
             "topic create",
             change.name,
-            *TOPIC_SETTINGS.words(values),
+            *TOPIC_SETTINGS.format_assignments(values),
             partitions=change.partitions or None,
             replicas=change.replication_factor or None,
         ),
@@ -41,17 +48,17 @@ async def create_topic(planning: PlanContext, change: plans_pb2.TopicChange) -> 
 
 
 async def alter_topic(planning: PlanContext, change: plans_pb2.TopicChange) -> Draft:
-    values: dict[str, Any] = parsed(TOPIC_SETTINGS, change.settings)
+    values: dict[str, Any] = parse_settings(TOPIC_SETTINGS, change.settings)
     request = admin_pb2.AlterTopicRequest(name=change.name, partitions=change.partitions or None)
     TOPIC_SETTINGS.write(values, request)
     await planning.authorize(rpc_methods.ALTER_TOPIC, request)
     if not values and not change.partitions:
         raise InvalidArgument("nothing would change: specify a setting or a higher partition count", field="settings")
-    topic = await _described(planning, change.name)
-    before = TopicSettings(**TOPIC_SETTINGS.given(topic, strict=False))  # type: ignore[arg-type]
+    topic = await _describe_topic(planning, change.name)
+    before = TopicSettings(**TOPIC_SETTINGS.explicit_values(topic, strict=False))  # type: ignore[arg-type]
     request.expected_version = topic.version
     await planning.validate(rpc_methods.ALTER_TOPIC, request)
-    losses = list(_losses(before, replace(before, **values)))
+    losses = list(_loss_warnings(before, replace(before, **values)))
     lines = setting_lines(TOPIC_SETTINGS, values, before)
     if change.partitions > len(topic.partitions):
         lines.append(
@@ -65,14 +72,16 @@ async def alter_topic(planning: PlanContext, change: plans_pb2.TopicChange) -> D
         rpc_methods.ALTER_TOPIC,
         [request],
         "Saved the settings.",
-        command("topic alter", change.name, *TOPIC_SETTINGS.words(values), partitions=change.partitions or None),
+        command(
+            "topic alter", change.name, *TOPIC_SETTINGS.format_assignments(values), partitions=change.partitions or None
+        ),
         [*lines, *losses],
         bool(losses),
-        _the_same(topic),
+        _same_topic_check(topic),
     )
 
 
-def _losses(before: TopicSettings, after: TopicSettings) -> Iterator[str]:
+def _loss_warnings(before: TopicSettings, after: TopicSettings) -> Iterator[str]:
     def is_narrower(name: str) -> bool:
         was = getattr(before, name) * before.deletes
         now = getattr(after, name) * after.deletes
@@ -91,14 +100,14 @@ def _losses(before: TopicSettings, after: TopicSettings) -> Iterator[str]:
 async def delete_topic(planning: PlanContext, name: str) -> Draft:
     request = admin_pb2.DeleteTopicRequest(name=name)
     await planning.authorize(rpc_methods.DELETE_TOPIC, request)
-    topic = await _described(planning, name)
+    topic = await _describe_topic(planning, name)
     asked = broker_pb2.ListOffsetsRequest(topic=name, as_far_as_known=True)
     bounds = (await planning.read_as_node(rpc_methods.LIST_OFFSETS, asked)).partitions
     records = sum(part.high_watermark - part.log_start_offset for part in bounds)
     groups = sorted(
         group.name
         for group in planning.view.image.queue_groups.values()
-        if group.topic_id == topic.topic_id and planning.sees(Resource.GROUP, group.name)
+        if group.topic_id == topic.topic_id and planning.visibility_filter(Resource.GROUP, group.name)
     )
     return Draft(
         f"Topic {name} and all its records will be deleted permanently.",
@@ -112,21 +121,21 @@ async def delete_topic(planning: PlanContext, name: str) -> Draft:
             *([f"Its queue groups will be deleted too: {', '.join(groups)}."] if groups else []),
         ],
         loses_data=True,
-        guard=_the_same(topic),
+        guard=_same_topic_check(topic),
     )
 
 
-async def _described(planning: PlanContext, name: str) -> broker_pb2.TopicInfo:
+async def _describe_topic(planning: PlanContext, name: str) -> broker_pb2.TopicInfo:
     answer = await planning.read_as_node(rpc_methods.DESCRIBE_TOPIC, admin_pb2.DescribeTopicRequest(name=name))
     topic: broker_pb2.TopicInfo = answer.topic
     return topic
 
 
-def _the_same(topic: broker_pb2.TopicInfo) -> Any:
+def _same_topic_check(topic: broker_pb2.TopicInfo) -> Any:
     name = topic.name
 
     async def look(planning: PlanContext) -> tuple[int, int]:
-        now = await _described(planning, name)
+        now = await _describe_topic(planning, name)
         return now.topic_id, now.version
 
-    return unless_changed(look, (topic.topic_id, topic.version), f"topic {name} was altered, or recreated")
+    return unchanged_check(look, (topic.topic_id, topic.version), f"topic {name} was altered, or recreated")

@@ -17,7 +17,7 @@ step, called a *slice*. This module guarantees the following:
 - **Other work has priority.** A node computes one slice at a time and pauses between slices. A slice is a few hundred
   KiB.
 
-A replica's segment does not change while a snapshot of it is being sent (``CompactionState.held``).
+A replica's segment does not change while a snapshot of it is being sent (``CompactionState.pause``).
 """
 
 from __future__ import annotations
@@ -42,7 +42,9 @@ _log = structlog.get_logger(__name__)
 
 
 class LogCleaner:
-    """Compacts the replicas of this node in the background. Call ``look`` when a replica may have work for it."""
+    """Compacts the replicas of this node in the background. Call ``schedule_if_needed`` when a replica may have work
+    for it.
+    """
 
     REST = 1
     """The pause after a slice, as a multiple of the time that the slice took."""
@@ -60,7 +62,7 @@ class LogCleaner:
         self.slices = 0
         """Number of slices written or discarded since the process started."""
 
-    def look(self, replica: Replica) -> None:
+    def schedule_if_needed(self, replica: Replica) -> None:
         """Schedule `replica` for the log cleaner if it has compaction work."""
         if replica.compaction_state.is_due(replica):
             self._due[replica.id] = None
@@ -76,10 +78,10 @@ class LogCleaner:
                 group_id = next(iter(self._due))
                 del self._due[group_id]
                 began = loop.time()
-                if await self._slice(group_id):
+                if await self._run_step(group_id):
                     await asyncio.sleep(max(self.REST_MIN_S, self.REST * (loop.time() - began)))
 
-    async def _slice(self, group_id: GroupId) -> bool:
+    async def _run_step(self, group_id: GroupId) -> bool:
         """Run one compaction step for a Raft group, and return whether there was one to run. The group is scheduled
         again when the result is written to disk."""
         replica = self._replicas.group(group_id)
@@ -88,20 +90,20 @@ class LogCleaner:
         compaction_state = replica.compaction_state
         try:
             made = await self._reader.read(
-                partial(make_slice, order=order, breathe=breathe), order.generation, "the compacted segment"
+                partial(make_slice, order=order, breathe=release_gil), order.generation, "the compacted segment"
             )
         except (DataLoss, Unavailable) as error:
-            self._failure(replica, compaction_state, order, error)
+            self._on_read_error(replica, compaction_state, order, error)
             return True
         self._failed.pop(group_id, None)
         self.slices += 1
         if compaction_state.offer(made):
             self._replicas.touch(group_id)
         else:
-            self.look(replica)
+            self.schedule_if_needed(replica)
         return True
 
-    def _failure(
+    def _on_read_error(
         self, replica: Replica, compaction_state: CompactionState, order: CompactionStep, error: DataLoss | Unavailable
     ) -> None:
         """Handle a read error during compaction. If the read fails twice, the replica counts as damaged, as for any
@@ -116,14 +118,14 @@ class LogCleaner:
             self._due[replica.id] = None
         else:
             _log.error("a partition cannot be compacted", group=replica.id, error=error.message)
-            compaction_state.give_up()
-            self._replicas.damage_found(replica, error.message)
+            compaction_state.suspend()
+            self._replicas.on_damage_found(replica, error.message)
 
 
 BREATH_S = 0.00005
 
 
-def breathe() -> None:
+def release_gil() -> None:
     """Release the GIL briefly when called on a worker thread. Otherwise the event loop would wait milliseconds each
     time it needs the GIL."""
     if threading.current_thread() is not threading.main_thread():

@@ -38,7 +38,7 @@ class Expiry:
         """Check the compacted segments for expired records periodically until cancelled."""
         while True:
             await next_turn(self.INTERVAL_S)
-            led = self._replicas.led.items()
+            led = self._replicas.led_replicas.items()
             self._oldest = {
                 replica.generation: self._oldest[replica.generation]
                 for _, replica in led

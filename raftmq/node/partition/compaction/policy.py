@@ -31,7 +31,7 @@ from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.ids import GroupId, LogIndex, Offset
 from raftmq.core.partition import commands
 from raftmq.core.partition.commands import CompactCommand
-from raftmq.core.partition.compaction import following, old_deletions
+from raftmq.core.partition.compaction import next_command, tombstone_horizon
 from raftmq.core.partition.state_machine import PartitionMachine
 from raftmq.core.raft.errors import RaftError
 from raftmq.node.replica.log import Extents, Proposal, Stamp
@@ -80,7 +80,7 @@ def plan_compaction(
     be compacted to. `needed_from` is the first entry that a lagging replica lacks. Up to `held_bytes_max` bytes of
     entries are kept for that replica.
     """
-    ready = _ready(extents, compaction, most, wall_ms, little_ms)
+    ready = _count_compactable(extents, compaction, most, wall_ms, little_ms)
     ready = extents.releasable(ready, needed_from, held_bytes_max)
     new = [extents[at] for at in range(ready) if extents[at].next_offset > folded and extents[at].record_bytes]
     if not new:
@@ -96,7 +96,7 @@ def plan_compaction(
     return last.next_offset, LogIndex(last.last_index + 1)
 
 
-def _ready(extents: Extents, compaction: Compaction, most: Offset, wall_ms: int, quiet_ms: int) -> int:
+def _count_compactable(extents: Extents, compaction: Compaction, most: Offset, wall_ms: int, quiet_ms: int) -> int:
     """Return how many of the oldest ranges of log entries may be compacted now. They must end by offset `most` and be
     older than the topic's minimum compaction lag.
     """
@@ -140,12 +140,12 @@ class Compactor:
         if command is None:
             return False
 
-        def done(_answer: object) -> None:
+        def on_done(_answer: object) -> None:
             self._proposed.discard(replica.id)
 
         try:
             replica.propose_command(
-                Proposal(commands.COMPACT_COMMAND_VERSION, 0, commands.encode(command), stamp=stamp), done
+                Proposal(commands.COMPACT_COMMAND_VERSION, 0, commands.encode(command), stamp=stamp), on_done
             )
         except RaftError:
             return False  # leadership is being transferred, or the quorum is slow: retry at the next check
@@ -169,7 +169,7 @@ class Compactor:
             wanted,
             folded=before,
             base_bytes=0 if segment is None else segment.size,
-            most=self._most(replica.id, machine),
+            most=self._compaction_limit(replica.id, machine),
             wall_ms=wall_ms,
             needed_from=needed_from,
             held_bytes_max=held_bytes_max,
@@ -179,14 +179,14 @@ class Compactor:
         if target is not None and wanted.has_moved_keys:
             gone = target.deletions_before
         elif target is not None:
-            gone = old_deletions(target, wall_ms, wanted.delete_retention_ms, replica.extents.restored_ms)
+            gone = tombstone_horizon(target, wall_ms, wanted.delete_retention_ms, replica.extents.restored_ms)
         if planned is None and (target is None or gone == target.deletions_before):
             return None
         if planned is not None:
             before, index = planned
-        return following(target, before, index, gone, wall_ms)
+        return next_command(target, before, index, gone, wall_ms)
 
-    def _most(self, group_id: GroupId, machine: PartitionMachine) -> Offset:
+    def _compaction_limit(self, group_id: GroupId, machine: PartitionMachine) -> Offset:
         """Return the highest offset up to which the log can be compacted. In-flight and delayed messages of work queues
         (queue groups) are first copied to separate storage, because they would hold back compaction.
         """

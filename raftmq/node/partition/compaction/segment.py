@@ -36,7 +36,7 @@ from typing import NamedTuple
 
 from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.ids import Generation, LogIndex, Offset, Term
-from raftmq.core.partition.transactions import Aborted, BatchFilter
+from raftmq.core.partition.transactions import AbortedTransaction, BatchFilter
 from raftmq.core.records.batch import open_record_set
 from raftmq.core.records.column_decoder import decode_keys
 from raftmq.core.records.compacted_segment import (
@@ -96,7 +96,7 @@ class CompactionStep:
     """When F rises, the entries before this index move. It is 0 when T or L rises."""
     before: Offset = Offset(0)
     """When F rises, no record at or after this offset may move."""
-    aborted: tuple[Aborted, ...] = ()
+    aborted: tuple[AbortedTransaction, ...] = ()
     """When F rises, the aborted transactions that have records in the moved entries."""
     deletions_before: Offset = Offset(0)
     log_start: Offset = Offset(0)
@@ -151,7 +151,7 @@ class _SliceBuilder:
             last = entry
             self._step()
         self._put(moving)
-        return self._done(replace(order.segment, before=moving.before), last)
+        return self._finish_slice(replace(order.segment, before=moving.before), last)
 
     def _put(self, moving: _MovedRecords) -> None:
         """Add the surviving records to the compacted segment: the latest of each key, which replaces the key's older
@@ -160,7 +160,7 @@ class _SliceBuilder:
         """
         newest = list(moving.newest.items())
         keys = [hash_of_key(key) for key, _ in newest]
-        olds = self._store.held_values(self._order.generation, [KEY + key for key in keys])
+        olds = self._store.compacted_values(self._order.generation, [KEY + key for key in keys])
         put = self._rows.append
         log_start = self._order.segment.log_start
         size = 0
@@ -214,7 +214,7 @@ class _SliceBuilder:
         order = self._order
         deletions = self._range(DELETION, order.segment.deletions_before, order.deletions_before)
         keys = [KEY + key for _, key in deletions]
-        rows = self._store.held_values(order.generation, keys)
+        rows = self._store.compacted_values(order.generation, keys)
         for (offset, _), key, row in zip(deletions, keys, rows, strict=True):
             indexed = None if row is None else KeyIndexEntry.decode(row)
             if indexed is None or indexed.offset != offset:
@@ -223,7 +223,7 @@ class _SliceBuilder:
             self._rows.append((key, None))
             self._step()
         reached = order.deletions_before if len(deletions) < CHANGES_MAX else Offset(deletions[-1][0] + 1)
-        return self._done(replace(order.segment, deletions_before=reached))
+        return self._finish_slice(replace(order.segment, deletions_before=reached))
 
     def without_start(self) -> Slice:
         """Remove the next chunk of records below the log start offset from the compacted segment."""
@@ -241,7 +241,7 @@ class _SliceBuilder:
                         self._rows.append((deletion_key(offset), None))
             self._step()
         reached = order.log_start if len(rows) < CHANGES_MAX else Offset(rows[-1][0] + 1)
-        return self._done(replace(order.segment, log_start=reached))
+        return self._finish_slice(replace(order.segment, log_start=reached))
 
     def _range(self, kind: bytes, begin: Offset, end: Offset) -> list[tuple[Offset, bytes]]:
         """Return the offsets and values of up to ``CHANGES_MAX`` records or tombstones of the compacted segment, from
@@ -249,7 +249,7 @@ class _SliceBuilder:
         """
         rows: list[tuple[Offset, bytes]] = []
         row_key = record_key if kind == RECORD else deletion_key
-        for key, value in self._store.held(self._order.generation, row_key(begin), row_key(end)):
+        for key, value in self._store.scan_compacted(self._order.generation, row_key(begin), row_key(end)):
             rows.append((key_offset(key), value))
             if len(rows) == CHANGES_MAX:
                 break
@@ -268,8 +268,8 @@ class _SliceBuilder:
         if self._steps % BREATHE_EVERY == 0:
             self._breathe()
 
-    def _done(self, reached: SegmentRow, last: LogEntry | None = None) -> Slice:
-        segment = reached.changed(self._records, self._bytes, self._digest)
+    def _finish_slice(self, reached: SegmentRow, last: LogEntry | None = None) -> Slice:
+        segment = reached.with_changes(self._records, self._bytes, self._digest)
         return Slice(self._order, segment, (*self._rows, (ROW, segment.encode())), last)
 
 
@@ -301,7 +301,7 @@ class _MovedRecords:
         if entry.next_offset <= self.before:
             return True
         header = types_pb2.BatchHeader.FromString(entry.inline)
-        if self._filter.passes(header, entry.base_offset):
+        if self._filter.is_visible(header, entry.base_offset):
             try:
                 record_set, raw = open_record_set(header, entry.payload)
             except RaftmqError:  # keep the batch as its producer sent it
@@ -399,7 +399,7 @@ def read_segment_records(
     batches: list[BatchRow] = []
     size = 0
     try:
-        rows = store.held(generation, record_key(offset), record_key(segment.before))
+        rows = store.scan_compacted(generation, record_key(offset), record_key(segment.before))
         for made in sparse_batches(rows, offset, exact_times=exact_times):
             size += len(made.header) + len(made.payload)
             if batches and size > max_bytes:
@@ -437,7 +437,7 @@ def _in_segment(store: Store, generation: Generation, wall_ms: int) -> Offset | 
     first_offset = None
     while low < high:
         middle = Offset((low + high) // 2)
-        first = next(store.held(generation, record_key(middle), record_key(high)), None)
+        first = next(store.scan_compacted(generation, record_key(middle), record_key(high)), None)
         if first is None:
             high = middle
             continue
@@ -460,7 +460,7 @@ def oldest_record(store: Store, generation: Generation, begin: Offset) -> Offset
     """Return the offset of the compacted segment's first record at or after `begin`, or `begin` if there is none.
     Raises StorageError.
     """
-    first = next(store.held(generation, record_key(begin), KEY), None)
+    first = next(store.scan_compacted(generation, record_key(begin), KEY), None)
     try:
         return begin if first is None else key_offset(first[0])
     except CorruptSegment as error:
@@ -475,7 +475,7 @@ def expired_before(store: Store, generation: Generation, until_ms: int, spare: i
     removed stays within `spare` bytes. The search starts at `begin`, which no record precedes. Raises StorageError.
     """
     start = Offset(0)
-    for count, (key, value) in enumerate(store.held(generation, record_key(begin), KEY)):
+    for count, (key, value) in enumerate(store.scan_compacted(generation, record_key(begin), KEY)):
         try:
             is_old = decode_kept(value).wall_ms <= until_ms
         except CorruptSegment as error:

@@ -88,7 +88,7 @@ class BatchAccumulator:
         """
         return self.look_at is not None and not self.is_urgent and len(self._appends) < self._expected
 
-    def lingers(self, now: Tick, commit_ticks: int, shared_by: int) -> bool:
+    def should_linger(self, now: Tick, commit_ticks: int, shared_by: int) -> bool:
         """Return whether an entry that could be appended now should wait for more requests. If so, call again at
         ``look_at``.
 

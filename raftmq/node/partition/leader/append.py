@@ -94,7 +94,7 @@ class PendingAck:
             self.ended = True
             self.done(answer)
 
-    def expired(self, applied: LogIndex) -> DeadlineExceeded:
+    def deadline_error(self, applied: LogIndex) -> DeadlineExceeded:
         """Return the DeadlineExceeded error for this request. Its outcome is APPLIED if the request's entry is at or
         below index `applied`, and UNKNOWN otherwise."""
         if self.index <= applied:
@@ -150,7 +150,7 @@ class PendingAcks:
             heappop(self._deadlines)
         return self._deadlines[0][0] if self._deadlines else None
 
-    def reached(self, acks: Acks, index: LogIndex) -> list[PendingAck]:
+    def pop_up_to(self, acks: Acks, index: LogIndex) -> list[PendingAck]:
         """Remove and return the produce requests that wait for the level `acks` and whose entries are at or below
         `index`, in log order. The caller acknowledges them.
         """
@@ -163,7 +163,7 @@ class PendingAcks:
                 taken.append(pending)
         return taken
 
-    def persisted(self, index: LogIndex, now: Tick) -> None:
+    def on_persisted(self, index: LogIndex, now: Tick) -> None:
         """Record that the leader has persisted all entries up to `index`."""
         if not self._persisted or self._persisted[-1][0] < index:
             self._persisted.append((index, now))
@@ -178,7 +178,7 @@ class PendingAcks:
         while self._deadlines and self._deadlines[0][0] <= now:
             pending = heappop(self._deadlines)[2]
             if not pending.ended:
-                pending.end(pending.expired(applied))
+                pending.end(pending.deadline_error(applied))
 
     def lose_leadership(self, hint: str, applied: LogIndex) -> None:
         """Fail all requests. Entries up to `applied` are committed; the next leader may or may not keep the later
@@ -273,7 +273,7 @@ class Traffic:
         self.acknowledgement = Histogram(SECONDS[2:])
         """The total latency of all stages."""
 
-    def acknowledged(self, group: GroupId, batch: Sized, acks: Acks, ack: Ack) -> None:
+    def count_acknowledged(self, group: GroupId, batch: Sized, acks: Acks, ack: Ack) -> None:
         if ack.duplicate:
             return
         flow = self.produced[group]

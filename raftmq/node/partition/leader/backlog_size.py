@@ -28,7 +28,7 @@ class Depth:
     def with_batch(self, count: int, size: int) -> Depth:
         return Depth(self.records + count, self.bytes + size, self.age_ms)
 
-    def beyond(self, limit: DepthLimit, part: int = 1, whole: int = 1) -> tuple[str, int, int] | None:
+    def exceeded_limit(self, limit: DepthLimit, part: int = 1, whole: int = 1) -> tuple[str, int, int] | None:
         """Check this backlog against `limit`, scaled by `part` / `whole`. Return the name, value and limit of the first
         measure (records, bytes or age) that is exceeded, or None.
         """
@@ -42,7 +42,7 @@ class Depth:
         return None
 
 
-def measured(extents: Extents, low: Offset, end: Offset, in_flight: int, wall_ms: int) -> Depth:
+def measure_depth(extents: Extents, low: Offset, end: Offset, in_flight: int, wall_ms: int) -> Depth:
     """Return the record count, size and age of the log from offset `low` to `end`. `in_flight` is the number of bytes
     that were appended but are not yet in the log's size summaries, `extents`.
     """
@@ -84,7 +84,7 @@ def start_that_fits(
         wanted = replace(limit, max_records=records, max_bytes=most)
 
         def fits(start: int) -> bool:
-            return measured(extents, Offset(start), end, in_flight, wall_ms).beyond(wanted) is None
+            return measure_depth(extents, Offset(start), end, in_flight, wall_ms).exceeded_limit(wanted) is None
 
         return Offset(low + bisect_left(range(low, end), True, key=fits))
     start = max(low, Offset(end - records)) if records else low

@@ -20,7 +20,7 @@ from raftmq.core.metadata.queue_groups import QueueGroupRecord
 from raftmq.core.partition.queues.state_machine import Queues
 from raftmq.node.io_interfaces import Clock
 from raftmq.node.partition.leader.append import AppendRequest
-from raftmq.node.partition.leader.depth_limits import DepthContext, rooms
+from raftmq.node.partition.leader.depth_limits import DepthContext, depth_calculators
 from raftmq.node.partition.leader.queue_full import CONSUMER_GROUP, QUEUE_GROUP, NamedGroup, build_queue_full
 from raftmq.node.partition.log_maintenance import LogMaintenance
 from raftmq.settings import Overflow
@@ -67,7 +67,7 @@ class Backpressure:
         name_of_queue: Callable[[QueueId], str],
     ) -> None:
         self.overflows = maintenance.overflows
-        self.overflows.listen(self._full)
+        self.overflows.listen(self._note_full)
         self.full: dict[tuple[GroupId, str], Full] = {}
         """The last overflow of each partition, and of each queue group by its name; the partition's own is under ""."""
         self._blocked: dict[GroupId, BlockedProducers] = {}
@@ -86,15 +86,15 @@ class Backpressure:
         positions = self._positions
         queues = positions.queues(group_id) if limits.queue_groups else None
         limited = apply_shared_limits(limits.queue_groups, partial(_is_idle_behind, queues)) if queues else ()
-        groups = rooms(queues, limited, request.settled) if queues else ()
+        groups = depth_calculators(queues, limited, request.settled) if queues else ()
         low = positions.lowest_unconsumed(group_id)
         kept_from = positions.kept_from(group_id, now)
         settled = sum(len(op.offsets) for op in request.settled)
         is_known = positions.is_known(group_id, now)
-        behind = partial(self.behind, group_id)
+        behind = partial(self.slowest_reader, group_id)
         return DepthContext(limits.depth, low, self.overflows, kept_from, is_known, groups, settled, behind)
 
-    def behind(self, group_id: GroupId) -> NamedGroup | None:
+    def slowest_reader(self, group_id: GroupId) -> NamedGroup | None:
         """Return the consumer group or work queue (queue group) that is furthest behind in a partition, if known."""
         slowest = self._positions.furthest_behind(group_id)
         if isinstance(slowest, str) or slowest is None:
@@ -102,7 +102,7 @@ class Backpressure:
         return NamedGroup(QUEUE_GROUP, self._name_of_queue(slowest) or str(slowest))
 
     @asynccontextmanager
-    async def first_in_line(self, group: GroupId, until: Tick) -> AsyncIterator[BlockedProducers]:
+    async def wait_in_line(self, group: GroupId, until: Tick) -> AsyncIterator[BlockedProducers]:
         """Wait behind the producers that are blocked on a partition. Raises QueueFull if any is left at `until`."""
         line = self._blocked.setdefault(group, BlockedProducers())
         line.count += 1
@@ -136,7 +136,7 @@ class Backpressure:
             del self._logged_at[group, queue]
             self.full.pop((group, queue), None)
 
-    def _full(self, group: GroupId, overflow: Overflow, what: str, records: int, queue: str) -> None:
+    def _note_full(self, group: GroupId, overflow: Overflow, what: str, records: int, queue: str) -> None:
         now = self._clock.tick()
         key = (group, queue)
         self.full[key] = Full(now, overflow, what)
@@ -146,7 +146,7 @@ class Backpressure:
             about: dict[str, object] = {"topic": topic, "partition": partition, "group": group}
             if queue:
                 about["queue"] = queue
-            elif behind := self.behind(group):
+            elif behind := self.slowest_reader(group):
                 about["behind"] = str(behind)
             full = "queue group is full" if queue else "partition is full"
             _log.warning(full, **about, policy=overflow.name.lower(), what=what, records=records)

@@ -37,7 +37,7 @@ from raftmq.core.partition.state_machine import PartitionMachine
 from raftmq.core.records.batch import BASIC_PRIORITY_MAX, CheckedBatch
 from raftmq.core.records.log_entry import ROW_BYTES
 from raftmq.errors import MessageTooLarge, OverflowDropped, QueueFull
-from raftmq.node.partition.leader.backlog_size import SPARE, Depth, measured, start_that_fits
+from raftmq.node.partition.leader.backlog_size import SPARE, Depth, measure_depth, start_that_fits
 from raftmq.node.partition.leader.payload_size_tracker import AppendedValues, value_bytes_of
 from raftmq.node.partition.leader.queue_full import NamedGroup, build_queue_full, describe_behind
 from raftmq.node.replica.interfaces import ReplicaState
@@ -79,7 +79,7 @@ class Overflows:
         self.dropped[group, overflow] += records
         self._listener(group, overflow, "dropped", records, "")
 
-    def passed_over(self, group: GroupId, overflow: Overflow, queue: str, records: int) -> None:
+    def note_dropped(self, group: GroupId, overflow: Overflow, queue: str, records: int) -> None:
         """Notify the overflow listener that a work queue (queue group) dropped records to stay within its backlog
         limit. They are not counted here, because the queue counts them itself and the partition still has them.
         """
@@ -126,10 +126,10 @@ class DepthLimiter:
         self._admitted: tuple[Offset, int] | None = None
         """The offset and the value size of the batch that is being admitted, if a group counts values."""
 
-    def appended(self, index: LogIndex, batch: CheckedBatch) -> None:
+    def note_appended(self, index: LogIndex, batch: CheckedBatch) -> None:
         """Record that `batch` was admitted and appended."""
-        self._in_flight.append((index, _stored(batch)))
-        self._in_flight_bytes += _stored(batch)
+        self._in_flight.append((index, _stored_size(batch)))
+        self._in_flight_bytes += _stored_size(batch)
         if self._admitted is not None:
             self._values.add(self._admitted[0], batch.count, self._admitted[1])
 
@@ -152,7 +152,7 @@ class DepthLimiter:
         while self._in_flight and self._in_flight[0][0] <= applied:
             self._in_flight_bytes -= self._in_flight.popleft()[1]
         low = min(end, max(log_start, self.start, room.low or Offset(0)))
-        size = _stored(batch)
+        size = _stored_size(batch)
         frontiers = [group.state.frontier for group in room.groups if group.values_only]
         values = value_bytes_of(batch) if frontiers else 0
         self._values.forget(min(frontiers, default=end))
@@ -165,58 +165,58 @@ class DepthLimiter:
             if group.values_only:
                 noted_from, noted = self._values.since(group.state.frontier, end)
                 after_batch = replace(after_batch, bytes=group.value_bytes(extents, noted_from) + noted + values)
-            if before.records and (excess := after_batch.beyond(group.limit)):
+            if before.records and (excess := after_batch.exceeded_limit(group.limit)):
                 room.overflows.refuse(self._group, group.limit.overflow, batch.count, group.name)
-                raise build_queue_full(_described(group.limit, excess) | {"queue_group": group.name})
-        alone = Depth(batch.count, size, 0).beyond(limit)
+                raise build_queue_full(_limit_metadata(group.limit, excess) | {"queue_group": group.name})
+        alone = Depth(batch.count, size, 0).exceeded_limit(limit)
         if alone is not None:
             raise MessageTooLarge(
                 f"the batch has {alone[1]} {alone[0]}, but the topic's backlog limit per partition is {alone[2]}",
                 field="batch",
             )
-        depth = measured(extents, low, end, self._in_flight_bytes, wall_ms).with_batch(batch.count, size)
+        depth = measure_depth(extents, low, end, self._in_flight_bytes, wall_ms).with_batch(batch.count, size)
         if limit.overflow is Overflow.DROP_LOWEST_PRIORITY:
             self._by_priority(batch, room, depth)
-        elif (full := depth.beyond(limit)) is None:
+        elif (full := depth.exceeded_limit(limit)) is None:
             return None
         elif not room.is_known:
-            raise self._full(batch, room, full)
+            raise self._queue_full_error(batch, room, full)
         elif limit.overflow is Overflow.DROP_OLDEST:
             after = Offset(end + batch.count)
             in_flight = self._in_flight_bytes + size
             start = min(end, start_that_fits(limit, extents, low, after, in_flight, wall_ms))
             if room.kept_from is not None and start > max(room.kept_from, log_start):
-                raise self._full(batch, room, full)  # the oldest records may not be dropped
+                raise self._queue_full_error(batch, room, full)  # the oldest records may not be dropped
             room.overflows.drop(self._group, limit.overflow, extents.hidden.visible(low, start))
             self.start = start
             return start
-        elif limit.overflow is Overflow.SAMPLE and depth.beyond(limit, SAMPLED_UP_TO) is None:
+        elif limit.overflow is Overflow.SAMPLE and depth.exceeded_limit(limit, SAMPLED_UP_TO) is None:
             self._sample(batch, room, full)
         else:
-            raise self._full(batch, room, full)
+            raise self._queue_full_error(batch, room, full)
         return None
 
     def _sample(self, batch: CheckedBatch, room: DepthContext, full: tuple[str, int, int]) -> None:
         self._turn += 1
         if self._turn % room.limit.sample_one_in:
-            raise self._dropped(batch, room, full, f"only one in {room.limit.sample_one_in} batches is accepted")
+            raise self._drop_overflow(batch, room, full, f"only one in {room.limit.sample_one_in} batches is accepted")
 
     def _by_priority(self, batch: CheckedBatch, room: DepthContext, depth: Depth) -> None:
         # Without this, a batch larger than its share (with a small limit, even one record) would never be accepted.
         is_first = depth.records == batch.count
         share = _SHARE_WHOLE if is_first else min(_SHARE_WHOLE, batch.priority + _SHARE_BASE)
-        full = depth.beyond(room.limit, share, _SHARE_WHOLE)
+        full = depth.exceeded_limit(room.limit, share, _SHARE_WHOLE)
         if full is None:
             return
         if batch.priority >= BASIC_PRIORITY_MAX or not room.is_known:
-            raise self._full(batch, room, full)
-        raise self._dropped(batch, room, full, f"its priority {batch.priority} is too low to be accepted")
+            raise self._queue_full_error(batch, room, full)
+        raise self._drop_overflow(batch, room, full, f"its priority {batch.priority} is too low to be accepted")
 
-    def _full(self, batch: CheckedBatch, room: DepthContext, full: tuple[str, int, int]) -> QueueFull:
+    def _queue_full_error(self, batch: CheckedBatch, room: DepthContext, full: tuple[str, int, int]) -> QueueFull:
         room.overflows.refuse(self._group, room.limit.overflow, batch.count)
-        return build_queue_full(_described(room.limit, full) | describe_behind(room.behind()))
+        return build_queue_full(_limit_metadata(room.limit, full) | describe_behind(room.behind()))
 
-    def _dropped(
+    def _drop_overflow(
         self, batch: CheckedBatch, room: DepthContext, full: tuple[str, int, int], why: str
     ) -> OverflowDropped:
         room.overflows.drop(self._group, room.limit.overflow, batch.count)
@@ -224,16 +224,16 @@ class DepthLimiter:
         return OverflowDropped(
             f"the topic's overflow policy dropped the batch: {why} at a partition depth of {depth} "
             f"{measure} (limit {limit})",
-            metadata=_described(room.limit, full),
+            metadata=_limit_metadata(room.limit, full),
         )
 
 
-def _stored(batch: CheckedBatch) -> int:
+def _stored_size(batch: CheckedBatch) -> int:
     """Return the size of `batch` in the log."""
     return batch.size + ROW_BYTES
 
 
-def _described(of: DepthLimit, full: tuple[str, int, int]) -> dict[str, str]:
+def _limit_metadata(of: DepthLimit, full: tuple[str, int, int]) -> dict[str, str]:
     measure, depth, limit = full
     return {"measure": measure, "depth": str(depth), "limit": str(limit), "overflow": of.overflow.name}
 
@@ -268,21 +268,21 @@ class QueueGroupDepth:
     """Whether the depth in bytes is the size of the values, and not the size in the log."""
 
     @property
-    def at_once(self) -> int:
+    def max_drops_per_entry(self) -> int:
         """Maximum number of records that one log entry may drop from those that the work queue (queue group) tracks for
         delivery, when its backlog limit is exceeded.
         """
         return min(DROPPED_AT_ONCE, SWEPT_TO_PARK_MAX) if self.state.settings.parks_overflowed else DROPPED_AT_ONCE
 
     @property
-    def chooses(self) -> bool:
+    def drops_selectively(self) -> bool:
         """Whether the overflow policy drops records by priority or by sampling, rather than oldest first. The work
         queue (queue group) must then read them from the log before it can choose.
         """
         return self.limit.overflow in (Overflow.SAMPLE, Overflow.DROP_LOWEST_PRIORITY)
 
     @property
-    def known(self) -> int:
+    def tracked_count(self) -> int:
         """Number of records in the backlog that the work queue (queue group) has already read from the log and tracks
         for delivery.
         """
@@ -294,14 +294,14 @@ class QueueGroupDepth:
         share of the records in the log.
         """
         state = self.state
-        records = max(0, self.known + extents.hidden.visible(state.frontier, end))
+        records = max(0, self.tracked_count + extents.hidden.visible(state.frontier, end))
         if not records:
             return Depth(0, 0, 0)
         if self.counts_leased:
             low = position(state, state.parked.offsets, state.delayed)
         else:
-            low = Offset(next(state.idle(0, state.frontier, delayed=False), state.frontier))
-        in_log = measured(extents, low, end, in_flight, wall_ms)
+            low = Offset(next(state.idle_offsets(0, state.frontier, delayed=False), state.frontier))
+        in_log = measure_depth(extents, low, end, in_flight, wall_ms)
         if self.values_only:
             return Depth(records, self.value_bytes(extents, end), in_log.age_ms)
         return Depth(records, in_log.bytes * min(records, in_log.records) // max(1, in_log.records), in_log.age_ms)
@@ -312,13 +312,13 @@ class QueueGroupDepth:
         """
         state = self.state
         size = state.value_bytes(state.frontier, leased=self.counts_leased)
-        return size + size * extents.hidden.visible(state.frontier, end) // max(1, self.known)
+        return size + size * extents.hidden.visible(state.frontier, end) // max(1, self.tracked_count)
 
-    def fitting(self, extents: Extents, end: Offset) -> int | None:
+    def count_within_limits(self, extents: Extents, end: Offset) -> int | None:
         """Return how many records the work queue (queue group) can keep without exceeding its count and size limits, or
         None if its whole backlog fits.
         """
-        records = self.known + extents.hidden.visible(self.state.frontier, end)
+        records = self.tracked_count + extents.hidden.visible(self.state.frontier, end)
         most = min(records, self.limit.max_records or records)
         if self.limit.max_bytes and (size := self.depth(extents, end, 0, 0).bytes):
             most = min(most, records * self.limit.max_bytes // size)
@@ -330,24 +330,27 @@ class QueueGroupDepth:
         """
         limit = _drop_oldest_limit(self.limit)
         depth = self.depth(extents, end, 0, wall_ms)
-        if depth.beyond(limit) is None:
+        if depth.exceeded_limit(limit) is None:
             return None
         by_age = replace(limit, max_records=0, max_bytes=0)
         too_old = start_that_fits(by_age, extents, Offset(0), end, 0, wall_ms)
-        excess = depth.records - _fitting(limit, depth)
-        if self.state.ready + len(self.state.waiting) <= self.at_once:
-            below = min(end, max(self._idle(excess), too_old))
+        excess = depth.records - _count_within_limit(limit, depth)
+        if self.state.ready + len(self.state.waiting) <= self.max_drops_per_entry:
+            below = min(end, max(self._nth_idle_offset(excess), too_old))
         else:
-            below = min(self._idle(self.at_once), max(self._idle(min(excess, self.at_once)), too_old))
-        return Offset(below) if below > self._idle(0) else None
+            below = min(
+                self._nth_idle_offset(self.max_drops_per_entry),
+                max(self._nth_idle_offset(min(excess, self.max_drops_per_entry)), too_old),
+            )
+        return Offset(below) if below > self._nth_idle_offset(0) else None
 
-    def least(self, extents: Extents, end: Offset, wall_ms: int) -> list[int]:
+    def offsets_to_drop(self, extents: Extents, end: Offset, wall_ms: int) -> list[int]:
         """Return the offsets of the records that a full work queue (queue group) should drop under the lowest-priority
         or sampling overflow policy. These are as many as exceed the limit, or all candidates if there are fewer.
         """
         depth = self.depth(extents, end, 0, wall_ms)
-        count = min(self.known - _fitting(self.limit, depth), self.at_once)
-        if depth.beyond(self.limit) is None or count <= 0:
+        count = min(self.tracked_count - _count_within_limit(self.limit, depth), self.max_drops_per_entry)
+        if depth.exceeded_limit(self.limit) is None or count <= 0:
             return []
         state = self.state
         idle = islice(merge(state.dispatch.ready, state.waiting), CHOSEN_AMONG)
@@ -360,7 +363,7 @@ class QueueGroupDepth:
                 break
         return sorted(islice(chain.from_iterable(map(by_priority.__getitem__, sorted(by_priority))), count))
 
-    def _idle(self, number: int) -> int:
+    def _nth_idle_offset(self, number: int) -> int:
         """Return the offset of the n-th oldest record in the backlog that is not leased to a worker, counting `number`
         from 0.
         """
@@ -371,7 +374,7 @@ class QueueGroupDepth:
         return next(islice(merge(state.dispatch.ready, state.waiting), number, None))
 
 
-def rooms(
+def depth_calculators(
     queues: Queues, groups: Sequence[QueueGroupRecord], settles: Sequence[Settle] = (), *, drops: bool = False
 ) -> list[QueueGroupDepth]:
     """Return a backlog calculator for each work queue (queue group) whose backlog limit blocks or rejects producers.
@@ -411,7 +414,7 @@ def _drop_oldest_limit(limit: DepthLimit) -> DepthLimit:
             return limit
 
 
-def _fitting(limit: DepthLimit, depth: Depth) -> int:
+def _count_within_limit(limit: DepthLimit, depth: Depth) -> int:
     """Return how many records of the backlog `depth` fit within the count and size of `limit`, with some headroom."""
     most = depth.records
     if limit.max_records:
@@ -496,7 +499,7 @@ class ConsumedPositions:
     def is_known(self, group: GroupId, now: Tick) -> bool:
         """Whether the positions of the partition's consumer groups have been received and are still recent, so that
         ``lowest_unconsumed`` covers all readers."""
-        return self._of(group) is not None and not self._is_stale(now)
+        return self._consumers_of(group) is not None and not self._is_stale(now)
 
     def lowest_unconsumed(self, group: GroupId) -> Offset | None:
         """Return the lowest offset that some consumer group or work queue (queue group) with a position in the
@@ -509,9 +512,9 @@ class ConsumedPositions:
         positions = (
             [] if queues is None else [position(group, group.parked.offsets) for group in queues.groups.values()]
         )
-        consumers = self._of(group)
-        if consumers is not None and consumers.behind is not None:
-            positions.append(consumers.behind)
+        consumers = self._consumers_of(group)
+        if consumers is not None and consumers.slowest_offset is not None:
+            positions.append(consumers.slowest_offset)
         return min(positions, default=None)
 
     def furthest_behind(self, group: GroupId) -> str | QueueId | None:
@@ -519,13 +522,13 @@ class ConsumedPositions:
         a partition, or None if there is none.
         """
         queues = self.queues(group)
-        consumers = self._of(group)
+        consumers = self._consumers_of(group)
         of_queues = (
             []
             if queues is None
             else sorted((position(group, group.parked.offsets), queue) for queue, group in queues.groups.items())
         )
-        lowest = None if consumers is None else consumers.behind
+        lowest = None if consumers is None else consumers.slowest_offset
         if of_queues and (lowest is None or of_queues[0][0] < lowest):
             return of_queues[0][1]
         return None if consumers is None or lowest is None else consumers.lowest_group
@@ -557,14 +560,14 @@ class ConsumedPositions:
         """Return the first offset to keep: `needed` or, if records are also retained for consumer groups, the position
         of the slowest one if that is lower. In that case, return 0 while their positions are unknown.
         """
-        if not queues.keeps_for_all():
+        if not queues.retains_for_all_groups():
             return needed
-        consumers = self._of(group)
+        consumers = self._consumers_of(group)
         if consumers is None or consumers.is_awaited or self._is_stale(now):
             return Offset(0)
         return needed if consumers.lowest is None else min(needed, consumers.lowest)
 
-    def agreed(self, group: GroupId, term: Term, done_below: Offset) -> Offset:
+    def safe_deletion_offset(self, group: GroupId, term: Term, done_below: Offset) -> Offset:
         """Return the offset below which the leader of `term` may delete acknowledged records without affecting a
         consumer group that has just been created.
 
@@ -572,17 +575,17 @@ class ConsumedPositions:
         of the last poll of the coordinators.
         """
         queues = self.queues(group)
-        if self._as_of is None or queues is None or not queues.keeps_for_all():
+        if self._as_of is None or queues is None or not queues.retains_for_all_groups():
             return done_below
-        return min(done_below, _said(self._agreed, group, term))
+        return min(done_below, _new_group_start(self._agreed, group, term))
 
     def start(self, group: GroupId, term: Term) -> Offset:
         """Return the offset at which new consumer groups start in a partition, as set by the leader of `term`, or 0 if
         it has set none.
         """
-        return _said(self._starts, group, term)
+        return _new_group_start(self._starts, group, term)
 
-    def _of(self, group: GroupId) -> Consumers | None:
+    def _consumers_of(self, group: GroupId) -> Consumers | None:
         return NOBODY if self._as_of is None else self._consumers.get(group)
 
     def _is_stale(self, now: Tick) -> bool:
@@ -597,7 +600,7 @@ class ConsumedPositions:
         return machine.queues if isinstance(machine, PartitionMachine) else None
 
 
-def _said(starts: Starts, group: GroupId, term: Term) -> Offset:
+def _new_group_start(starts: Starts, group: GroupId, term: Term) -> Offset:
     """Return the offset at which new consumer groups start in a partition, as set by the leader of `term`, or 0 if it
     set none.
     """

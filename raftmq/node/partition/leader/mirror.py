@@ -55,7 +55,7 @@ class MirrorLeader:
         return machine
 
     @property
-    def applied(self) -> MirrorState:
+    def applied_state(self) -> MirrorState:
         return self._machine.mirror
 
     @property
@@ -71,7 +71,7 @@ class MirrorLeader:
 
     @property
     def _state(self) -> MirrorState:
-        return self._proposed or self.applied
+        return self._proposed or self.applied_state
 
     def admit(self) -> None:
         """Raise an error if the partition must reject the mirror, because a promotion has begun or it has records of
@@ -88,16 +88,16 @@ class MirrorLeader:
                 "written by a mirror"
             )
 
-    def batch_proposed(self) -> None:
+    def note_batch_proposed(self) -> None:
         """Record that the last entry of the log is a mirrored batch."""
         self._proposed = replace(self._state, end_offset=self._replica.end_offset)
 
     def fence_proposed(self, epoch: int) -> None:
-        self._proposed = self._state.fenced(epoch)
+        self._proposed = self._state.as_fenced(epoch)
 
-    def demotion_proposed(self, epoch: int) -> None:
+    def note_demotion_proposed(self, epoch: int) -> None:
         """Record that the last entry of the log is a demotion. Earlier reports are about another source."""
-        self._proposed = self._state.demoted(epoch, self._replica.end_offset)
+        self._proposed = self._state.as_demoted(epoch, self._replica.end_offset)
         self._report = None
         self.failed_groups = 0
         self.comparison = None
@@ -115,7 +115,7 @@ class MirrorLeader:
         markers of transactions that were open at the demotion are still appended after it.
         """
         return (
-            self.applied.is_demoted
+            self.applied_state.is_demoted
             and self._state.accepts(self._replica.end_offset)
             and not self._machine.producers.has_open_transaction
         )
@@ -131,7 +131,7 @@ class MirrorLeader:
         """Return how far the partition is behind its source, according to the mirror's last progress report to this
         leader, or else to the last mirrored batch.
         """
-        state = self.applied
+        state = self.applied_state
         source_end = state.source_end_offset
         age_ms = max(0, wall_ms - state.wall_ms) if state.wall_ms else None
         if self._report is not None:

@@ -21,12 +21,12 @@ from raftmq.common.ids import LeaseId, LogIndex, Offset, ProducerId, QueueId, Ti
 from raftmq.core.partition import commands
 from raftmq.core.partition.message_deduplication import Overlay, Window
 from raftmq.core.partition.named_batch import NamedBatch
-from raftmq.core.partition.producer_state import Duplicate, LogPosition, joined, needs_marker
+from raftmq.core.partition.producer_state import Duplicate, LogPosition, needs_marker, state_after_join
 from raftmq.core.partition.queues.command_codec import add_settles
 from raftmq.core.partition.queues.commands import Reserve, Settle
 from raftmq.core.partition.state_machine import PartitionMachine
 from raftmq.core.raft import errors as raft
-from raftmq.core.raft.types import EntryKind, earlier
+from raftmq.core.raft.types import EntryKind, earlier_deadline
 from raftmq.core.records.batch import (
     BATCH_VERSION,
     MIRRORED_VERSION,
@@ -34,9 +34,9 @@ from raftmq.core.records.batch import (
     CheckedBatch,
     PlainRecords,
     merge_records,
-    transaction_end,
+    transaction_marker,
 )
-from raftmq.core.records.deduplication_ids import only
+from raftmq.core.records.deduplication_ids import select_records
 from raftmq.errors import (
     InvalidArgument,
     LeaseExpired,
@@ -125,24 +125,24 @@ class SettledBatches:
             raise Unavailable(
                 "earlier queue operations on this partition are still in flight: try again", retry_after_ms=1
             )
-        objection = self._machine.queues.objection(settled, stamp.log_tick)
+        objection = self._machine.queues.settlement_problem(settled, stamp.log_tick)
         if objection:
             raise LeaseExpired(objection)
         processed_keys = frozenset(
-            key for op in settled for key in op.processed_keys if key and self._remembers(op.group, key)
+            key for op in settled for key in op.processed_keys if key and self._is_processed(op.group, key)
         )
         if processed_keys:
             raise AlreadyProcessed(processed_keys)
         header = add_settles(batch.header_bytes, settled)
         return Proposal(VERDICTS_VERSION, batch.count, header, batch.payload, batch.crc, stamp)
 
-    def proposed(self, index: LogIndex, settled: Sequence[Settle]) -> None:
+    def note_proposed(self, index: LogIndex, settled: Sequence[Settle]) -> None:
         """Record that log entry `index` acknowledges the queue messages in `settled`, so that conflicting batches are
         rejected while it is in flight.
         """
         self._in_flight.append(_InFlight(index, _effects(settled)))
 
-    def _remembers(self, group: QueueId, key: bytes) -> bool:
+    def _is_processed(self, group: QueueId, key: bytes) -> bool:
         return key in self._machine.queues.groups[group].processed
 
 
@@ -152,7 +152,9 @@ def _effects(settled: Sequence[Settle]) -> frozenset[Effect]:
     return frozenset([*records, *keys])
 
 
-def _places(ids: Sequence[str], originals: Sequence[NamedBatch | None], offset: Offset, wall_ms: int) -> list[Place]:
+def _assign_positions(
+    ids: Sequence[str], originals: Sequence[NamedBatch | None], offset: Offset, wall_ms: int
+) -> list[Place]:
     """Return the offset and append time for each record id in `ids`. New ids get consecutive offsets from `offset` on,
     and a duplicate gets the offset and time of its original.
     """
@@ -277,7 +279,7 @@ class PartitionLeader(Leadership):
             )  # fmt: skip
         index = self._propose_batch(batch, room, draft)
         if request.settled:
-            self._settled_batches.proposed(index, request.settled)
+            self._settled_batches.note_proposed(index, request.settled)
         self._overlay.note(batch, LogPosition(offset, index, self.term, WallMs(stamp.wall_ms), stamp.log_tick))
         self._await_ack(self._pending_ack(append, index, offset, now, stamp.wall_ms), now)
 
@@ -291,9 +293,9 @@ class PartitionLeader(Leadership):
         """
         originals = self._overlay.originals(batch.record_ids, stamp.log_tick, batch.former_ids)
         offset = self.group.end_offset
-        places = _places(batch.record_ids, originals, offset, stamp.wall_ms)
+        places = _assign_positions(batch.record_ids, originals, offset, stamp.wall_ms)
         if positions := [position for position, place in enumerate(places) if not place.is_duplicate]:
-            new = only(batch, positions)
+            new = select_records(batch, positions)
             index = self._propose_batch(new, room, self._settled_batches.draft(new, stamp, ()))
             self._overlay.note_records(
                 new.record_ids, LogPosition(offset, index, self.term, WallMs(stamp.wall_ms), stamp.log_tick)
@@ -318,7 +320,7 @@ class PartitionLeader(Leadership):
             self._make_room(batch, room, draft)
         index = self._propose(draft)
         if room is not None:
-            self._gate.appended(index, batch)
+            self._gate.note_appended(index, batch)
         return index
 
     def _make_room(self, batch: CheckedBatch, room: DepthContext, draft: Proposal) -> None:
@@ -339,7 +341,7 @@ class PartitionLeader(Leadership):
                 batch,
                 room,
                 replica.extents,
-                machine.whole_from,
+                machine.uncompacted_from,
                 replica.end_offset,
                 machine.applied_index,
                 stamp.wall_ms,
@@ -438,7 +440,7 @@ class PartitionLeader(Leadership):
         """
         self._admit(Acks.QUORUM, 0, now)
         self.flush(now, wall_ms)
-        self.enlistments.void(end.producer_id)
+        self.enlistments.invalidate(end.producer_id)
         log_tick, stamped_ms = stamp = self.group.stamp(now, wall_ms)
         producer = self._overlay.producer(end.producer_id, log_tick)
         is_demoted = self.mirror.is_demoted
@@ -446,7 +448,7 @@ class PartitionLeader(Leadership):
             producer, end.epoch, is_new_epoch=end.is_new_epoch, number=end.number, is_demoted=is_demoted
         ):
             return False
-        marker = transaction_end(
+        marker = transaction_marker(
             end.producer_id, end.epoch, end.coordinator, stamped_ms, commit=end.commit, number=end.number
         )
         offset = self.group.end_offset
@@ -464,7 +466,7 @@ class PartitionLeader(Leadership):
         """
         self.mirror.expect_writable()
         state = self._overlay.producer(op.producer_id, log_tick)
-        joined(state, op.producer_id, op.producer_epoch, log_tick)
+        state_after_join(state, op.producer_id, op.producer_epoch, log_tick)
         if not self.enlistments.is_known(state, op.producer_epoch, enlistment):
             raise NotReady("the transaction is not open in this partition: try again", field="transaction")
 
@@ -504,7 +506,7 @@ class PartitionLeader(Leadership):
         else:
             self.pending_acks.add(pending)
 
-    def remembers(self, window: Window) -> bool:
+    def is_dedup_window_current(self, window: Window) -> bool:
         """Return whether the deduplication window for message ids is up to date: this leader is serving and already
         uses `window`.
         """
@@ -550,7 +552,7 @@ class PartitionLeader(Leadership):
         if len(self.accumulator) and self._may_flush():
             last = self._last_shared
             shared_by = last.requests if now - last.appended_at <= self._commit_ticks + LINGER_MAX else 0
-            if not self.accumulator.lingers(now, self._commit_ticks, shared_by):
+            if not self.accumulator.should_linger(now, self._commit_ticks, shared_by):
                 self.flush(now, wall_ms)
 
     def flush(self, now: Tick, wall_ms: int) -> None:
@@ -607,18 +609,18 @@ class PartitionLeader(Leadership):
         persisted = self._node.persisted_index
         if persisted > self._persisted_seen:
             self._persisted_seen = persisted
-            pending_acks.persisted(persisted, now)
+            pending_acks.on_persisted(persisted, now)
         if pending_acks.for_leader:
             self._end(Acks.LEADER, persisted, now)
         if pending_acks.for_quorum:
             self._end(Acks.QUORUM, applied, now)
         if pending_acks.for_all and (first := pending_acks.for_all[0][0]) <= applied:
-            held = self.in_sync.held_by_all(now)
+            held = self.in_sync.index_on_all_replicas(now)
             if first <= held:
                 self._end(Acks.ALL, min(applied, held), now)
 
     def _note_applied(self, index: LogIndex, now: Tick) -> None:
-        self._overlay.applied(index)
+        self._overlay.on_applied(index)
         shared = self._last_shared
         if shared.is_in_flight and index >= shared.index:
             shared.is_in_flight = False
@@ -626,7 +628,7 @@ class PartitionLeader(Leadership):
 
     def _end(self, acks: Acks, index: LogIndex, now: Tick) -> None:
         ack: Ack | None = None
-        for pending in self.pending_acks.reached(acks, index):
+        for pending in self.pending_acks.pop_up_to(acks, index):
             shares = ack is not None and ack.index == pending.index and not pending.duplicate and not ack.duplicate
             ack = self._ack(pending, now, ack if shares else None)
             pending.end(ack)
@@ -654,7 +656,7 @@ class PartitionLeader(Leadership):
     def tick(self, now: Tick) -> None:
         """Expire overdue requests, and stop waiting for lagging replicas that have left the in-sync set."""
         self.note_progress(now)
-        self.pending_acks.expire(now, self._committed())
+        self.pending_acks.expire(now, self._certain_commit_index())
         self.accumulator.expire(now)
 
     def deadline(self) -> Tick | None:
@@ -663,21 +665,25 @@ class PartitionLeader(Leadership):
         """
         due = self.pending_acks.deadline()
         accumulator = self.accumulator
-        return due if accumulator.deadline is None else earlier(due, earlier(accumulator.deadline, accumulator.look_at))
+        return (
+            due
+            if accumulator.deadline is None
+            else earlier_deadline(due, earlier_deadline(accumulator.deadline, accumulator.look_at))
+        )
 
     def is_settled(self) -> bool:
         return not self.pending_acks.size and not len(self.accumulator) and super().is_settled()
 
     def end(self) -> None:
         leader = self._node.leader
-        self.enlistments.void_all()
+        self.enlistments.invalidate_all()
         for append in self.accumulator.drain():
             append.done(NotLeader("leadership was lost before the records were appended"))
         self.pending_acks.lose_leadership(
-            "new leader unknown" if leader is None else f"node {leader.node} leads now", self._committed()
+            "new leader unknown" if leader is None else f"node {leader.node} leads now", self._certain_commit_index()
         )
 
-    def _committed(self) -> LogIndex:
+    def _certain_commit_index(self) -> LogIndex:
         """Return the index up to which this term's entries are certainly committed. Once the term has ended, an index
         alone proves nothing, because another leader's entry may be there."""
         return self.group.machine.applied_index if self.is_current else LogIndex(0)

@@ -78,15 +78,15 @@ class Enlistments:
         if not waiting:
             self._waiting.pop(enlistment.producer_id, None)
 
-    def void(self, producer_id: ProducerId) -> None:
+    def invalidate(self, producer_id: ProducerId) -> None:
         """Invalidate the producer's pending registrations, because its transaction has ended in this partition."""
         for enlistment in self._waiting.pop(producer_id, []):
             enlistment.is_void = True
 
-    def void_all(self) -> None:
+    def invalidate_all(self) -> None:
         """Invalidate all pending transaction registrations, because this leader's term has ended."""
         for producer_id in list(self._waiting):
-            self.void(producer_id)
+            self.invalidate(producer_id)
 
     def expect(self, batch: CheckedBatch, state: ProducerState | None, enlistment: Enlistment | None) -> None:
         """Raise NotEnlisted if `batch` is the first of its transaction and the partition may not be registered with the

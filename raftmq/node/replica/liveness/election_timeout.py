@@ -38,7 +38,7 @@ class LoopLag:
         self._deviation += spread / (DEVIATION_RISES if spread > 0 else FALLS)
 
     @property
-    def expected(self) -> int:
+    def expected_ms(self) -> int:
         """The expected delay of the event loop, in milliseconds: the mean plus four deviations, capped at the worst
         recent delay. The cap is needed because the deviation falls slowly, which would overestimate a loop that is only
         occasionally late."""
@@ -94,7 +94,7 @@ class HeartbeatAcks:
         """The heartbeat whose round-trip time is being measured. Only one is measured at a time."""
 
     @property
-    def owed(self) -> int:
+    def outstanding_count(self) -> int:
         return self.newest - self.last
 
 
@@ -139,7 +139,7 @@ class AdaptiveTimeout:
         self.next_beat = Tick(0)
         """When heartbeats are due."""
         self._new_lag = partial(RepeatedLag, self._most, CALM * self._least)
-        self._own = self._new_lag()
+        self._own_lag = self._new_lag()
         self._any = LoopLag(self._most)
         """The delay including single pauses."""
         self._sustained = LoopLag(self._most)
@@ -147,20 +147,20 @@ class AdaptiveTimeout:
         self._last_delay = 0
         self.pauses = Pauses(self._interval)
         self._answers: dict[NodeId, HeartbeatAcks] = {}
-        self._of: dict[NodeId, int] = {}
+        self._by_node: dict[NodeId, int] = {}
         self._majority = self._quorum = self._least
         self.shortest = self._least
         """The shortest current timeout. No replica on this node gives up on a leader sooner."""
 
-    def beats(self, now: Tick) -> bool:
+    def heartbeats_due(self, now: Tick) -> bool:
         """Return whether heartbeats are due. If so, the caller must send them."""
         if now < self.next_beat:
             return False
         if self.next_beat:  # the first heartbeat is delayed by start-up, which does not count
             delay = now - self.next_beat
-            if (pause := self.pauses.detect(delay, self._own.expected, now)) is not None:
+            if (pause := self.pauses.detect(delay, self._own_lag.expected_ms, now)) is not None:
                 self._heartbeats.discount_pause(pause.unexpected_ms, now)
-            self._own.note_at(delay, now)
+            self._own_lag.note_at(delay, now)
             self._any.note(delay)
             self._sustained.note(min(delay, self._last_delay))
             self._last_delay = delay
@@ -175,27 +175,29 @@ class AdaptiveTimeout:
 
     def _recompute(self, now: Tick) -> None:
         heartbeats = self._heartbeats
-        own_lateness = self._own.expected
-        heartbeats.lateness, heartbeats.loop_delay = own_lateness, self._any.expected
+        own_lateness = self._own_lag.expected_ms
+        heartbeats.lateness, heartbeats.loop_delay = own_lateness, self._any.expected_ms
         previous_answers = self._answers
         self._answers = {}
-        self._of = {}
+        self._by_node = {}
         timeouts, delays = [], []  # of the nodes that are still heard
         for node in heartbeats.nodes:
             answers = self._answers[node] = previous_answers.get(node) or HeartbeatAcks(self._new_lag())
             delay = heartbeats.peer(node).lateness
-            self._of[node] = self._timeout(max(own_lateness + delay, answers.lateness.expected))
-            if heartbeats.silence(node, now) <= self._most:
-                timeouts.append(self._of[node])
+            self._by_node[node] = self._timeout(max(own_lateness + delay, answers.lateness.expected_ms))
+            if heartbeats.silence_ms(node, now) <= self._most:
+                timeouts.append(self._by_node[node])
                 delays.append(delay)
         if timeouts:
-            slowest = min(len(timeouts), (len(self._of) + 1) // 2) - 1  # this node and the fastest half are a majority
+            slowest = (
+                min(len(timeouts), (len(self._by_node) + 1) // 2) - 1
+            )  # this node and the fastest half are a majority
             self._majority, others = sorted(timeouts)[slowest], sorted(delays)[slowest]
         else:
             self._majority = self._timeout(own_lateness)
             others = 0
-        self._quorum = max(self._majority, self._timeout(BURST * max(others, self._sustained.expected)))
-        self.shortest = min([self._majority, *self._of.values()])
+        self._quorum = max(self._majority, self._timeout(BURST * max(others, self._sustained.expected_ms)))
+        self.shortest = min([self._majority, *self._by_node.values()])
 
     # -- heartbeats and acknowledgements -----------------------------------------------------------------------------
 
@@ -204,9 +206,11 @@ class AdaptiveTimeout:
         unacknowledged, because a node that cannot keep up would also fall further behind with votes and records. At
         least two are sent per election timeout."""
         answers = self._answers.get(node)
-        return answers is None or answers.owed < AHEAD or now - answers.asked_at >= self._of[node] // 2
+        return (
+            answers is None or answers.outstanding_count < AHEAD or now - answers.asked_at >= self._by_node[node] // 2
+        )
 
-    def asked(self, node: NodeId, sequence: int, now: Tick) -> None:
+    def note_heartbeat_sent(self, node: NodeId, sequence: int, now: Tick) -> None:
         """Record that a heartbeat is being sent to `node`."""
         if (answers := self._answers.get(node)) is not None:
             answers.newest = sequence
@@ -214,7 +218,7 @@ class AdaptiveTimeout:
             if answers.timed is None:
                 answers.timed = sequence, now
 
-    def answered(self, node: NodeId, sequence: int, now: Tick) -> None:
+    def note_heartbeat_acked(self, node: NodeId, sequence: int, now: Tick) -> None:
         """Record that `node` acknowledged this heartbeat and all earlier ones. The acknowledgement may have waited for
         that node's own next heartbeat."""
         if (answers := self._answers.get(node)) is None:
@@ -226,17 +230,17 @@ class AdaptiveTimeout:
 
     def overdue_nodes(self) -> list[NodeId]:
         """Return the nodes that have left as many heartbeats unacknowledged as may be in flight."""
-        return [node for node, answers in self._answers.items() if answers.owed >= AHEAD]
+        return [node for node, answers in self._answers.items() if answers.outstanding_count >= AHEAD]
 
     def unread_since(self, member: ReplicaId) -> Tick | None:
         """Return when a heartbeat was sent that the node of `member` has not acknowledged although it is overdue, or
         None if there is none. Whatever was sent later waits behind that heartbeat."""
         answers = self._answers.get(member.node)
-        if answers is None or answers.timed is None or answers.owed < AHEAD:
+        if answers is None or answers.timed is None or answers.outstanding_count < AHEAD:
             return None
         return answers.timed[1]
 
-    def connected(self, node: NodeId) -> None:
+    def note_connected(self, node: NodeId) -> None:
         """Record a new stream to `node`. Earlier heartbeats may have been lost."""
         if (answers := self._answers.get(node)) is not None:
             answers.last = answers.newest
@@ -249,11 +253,11 @@ class AdaptiveTimeout:
         a majority may take to respond. If it is on this node, return how long it may lead without a quorum."""
         if leader is None:
             return self._majority
-        return self._of.get(leader.node) or (self._quorum if leader == self._me else self._majority)
+        return self._by_node.get(leader.node) or (self._quorum if leader == self._me else self._majority)
 
-    def slack(self, node: NodeId) -> float:
+    def timeout_factor(self, node: NodeId) -> float:
         """Return the factor, from 1 to ``CEILING``, by which delays have lengthened the timeout for `node`."""
-        return self._of.get(node, self._majority) / self._least
+        return self._by_node.get(node, self._majority) / self._least
 
     def _timeout(self, late: int) -> int:
         return min(self._most, max(self._least, self._least // 2 + late))

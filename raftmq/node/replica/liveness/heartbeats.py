@@ -171,34 +171,34 @@ class NodeHeartbeats:
 
     # -- what this node leads --------------------------------------------------------------------------------------
 
-    def lead(self, group: GroupId, term: Term, nodes: set[NodeId]) -> None:
+    def note_leading(self, group: GroupId, term: Term, nodes: set[NodeId]) -> None:
         """Record that this node leads the Raft group `group` in `term`, with replicas on `nodes`."""
         for node, peer in self._peers.items():
             if node not in nodes:
-                self._unlead(peer, group)
+                self._remove_leadership(peer, group)
             elif peer.led.terms.get(group) != term:
                 peer.led.put(group, term)
                 peer.disputes.pop(group, None)
 
-    def unlead(self, group: GroupId) -> None:
+    def note_not_leading(self, group: GroupId) -> None:
         """Record that this node no longer leads the Raft group `group`. Call this before sending any message to the
         next leader.
         """
         for peer in self._peers.values():
-            self._unlead(peer, group)
+            self._remove_leadership(peer, group)
 
     @staticmethod
-    def _unlead(peer: PeerState, group: GroupId) -> None:
+    def _remove_leadership(peer: PeerState, group: GroupId) -> None:
         if group in peer.led.terms:
             peer.led.remove(group)
             peer.disputes.pop(group, None)
 
-    def beat(self, node: NodeId, wall_ms: int = 0) -> NodeHeartbeat:
+    def build_heartbeat(self, node: NodeId, wall_ms: int = 0) -> NodeHeartbeat:
         """Return the heartbeat to send to `node` now."""
         peer = self._peers[node]
         peer.sequence += 1
         is_acknowledged = peer.acked_version == peer.led.version
-        led = None if is_acknowledged else peer.led.for_holder_of(peer.acked_version if peer.takes_changes else 0)
+        led = None if is_acknowledged else peer.led.changes_since(peer.acked_version if peer.takes_changes else 0)
         return NodeHeartbeat(
             peer.sequence,
             peer.led.version,
@@ -260,12 +260,12 @@ class NodeHeartbeats:
         peer.acked_version = ack.led_version
         peer.disputes = disputes
         peer.takes_changes = ack.takes_changes
-        peer.led.acknowledged(ack.led_version)
+        peer.led.note_acknowledged(ack.led_version)
         return [(group, term) for group, term in sorted(peer.disputes.items()) if term > peer.led.terms[group]]
 
     # -- what other nodes lead -------------------------------------------------------------------------------------
 
-    def heard(self, sender: PeerInfo, now: Tick) -> SenderStatus:
+    def note_frame(self, sender: PeerInfo, now: Tick) -> SenderStatus:
         """Record that a frame from `sender` arrived, and return how to treat the frame."""
         peer = self._peers.get(sender.node)
         if peer is None:
@@ -293,14 +293,14 @@ class NodeHeartbeats:
                 return SenderStatus.OUTDATED
         return status
 
-    def lost(self, node: NodeId, boot: BootCount, now: Tick) -> bool:
+    def note_process_dead(self, node: NodeId, boot: BootCount, now: Tick) -> bool:
         """Record proof that this process of `node` is dead. Return False if another process has been heard since."""
         if self.peer(node).boot not in (boot, 0):
             return False
         self._dead[node] = boot, now
         return True
 
-    def reached(self, node: NodeId) -> None:
+    def note_connected(self, node: NodeId) -> None:
         """Record that a stream to `node` was established, so its process is alive."""
         self._dead.pop(node, None)
 
@@ -349,7 +349,7 @@ class NodeHeartbeats:
         # follows.
         return NodeHeartbeatAck(beat.sequence, peer.held_version, dict(sorted(peer.disputed.items()))), changed
 
-    def term_changed(self, group: GroupId) -> None:
+    def on_term_changed(self, group: GroupId) -> None:
         """Recheck whether this node accepts each peer's claim to lead the Raft group. Call this after the local replica
         has changed its term, or was created or removed."""
         for peer in self._peers.values():
@@ -402,11 +402,11 @@ class NodeHeartbeats:
         """Return whether `node` used to acknowledge heartbeats, and has not done so since `since`."""
         return NEVER < self.peer(node).acked < since
 
-    def silence(self, node: NodeId, now: Tick) -> int:
+    def silence_ms(self, node: NodeId, now: Tick) -> int:
         """Return the milliseconds since `node` was last heard, without this node's own pauses. They exceed any timeout
         if it never was."""
         return now - self.peer(node).heard
 
     def is_gone(self, member: ReplicaId, now: Tick, adaptive_timeout: int) -> bool:
         """Return whether the replica's process is known to be dead, or has been silent for over `adaptive_timeout`."""
-        return self.is_dead(member) or self.silence(member.node, now) > adaptive_timeout
+        return self.is_dead(member) or self.silence_ms(member.node, now) > adaptive_timeout

@@ -37,7 +37,7 @@ class Barriers:
 
     def __init__(self) -> None:
         self._numbers = count(1)
-        self._asked: dict[int, tuple[GroupId, Callable[[bool], None]]] = {}
+        self._pending_reads: dict[int, tuple[GroupId, Callable[[bool], None]]] = {}
         self._applying: dict[GroupId, list[tuple[LogIndex, int, Callable[[bool], None]]]] = {}
         self._serving: dict[GroupId, list[Callable[[bool], None]]] = {}
         self._watches: dict[GroupId, dict[int, tuple[Offset, bool, Callable[[bool], None]]]] = {}
@@ -47,17 +47,17 @@ class Barriers:
         does not lead. The caller must schedule the Raft group for processing.
         """
         number = next(self._numbers)
-        self._asked[number] = (replica.id, done)
+        self._pending_reads[number] = (replica.id, done)
         try:
             replica.node.read_index(number, now)
         except NotLeader:
-            del self._asked[number]
+            del self._pending_reads[number]
             done(False)
 
-    def granted(self, replica: Replica, number: int, index: LogIndex | None) -> None:
+    def on_read_index(self, replica: Replica, number: int, index: LogIndex | None) -> None:
         """Handle the Raft core's answer to a linearizable read request. The read waits until `index` is applied, or
         fails if `index` is None."""
-        asked = self._asked.pop(number, None)
+        asked = self._pending_reads.pop(number, None)
         if asked is None:
             return
         _, done = asked
@@ -81,7 +81,7 @@ class Barriers:
         """Call ``done`` as soon as this new leader has applied its term's first entry."""
         self._serving.setdefault(replica.id, []).append(done)
 
-    def progressed(self, replica: Replica) -> None:
+    def on_progress(self, replica: Replica) -> None:
         group_id = replica.id
         if group_id in self._serving and replica.can_serve():
             for done in self._serving.pop(group_id):
@@ -95,19 +95,19 @@ class Barriers:
             for number in [number for number, (offset, stable, _) in watches.items() if offset < ends[stable]]:
                 watches.pop(number)[2](True)
 
-    def follows(self, group_id: GroupId) -> None:
+    def on_became_follower(self, group_id: GroupId) -> None:
         """Fail the callbacks that wait for this node to serve as leader, because it is now a follower. It may have been
         elected and deposed again at once."""
         for done in self._serving.pop(group_id, []):
             done(False)
 
-    def lost(self, group_id: GroupId) -> None:
+    def on_leadership_lost(self, group_id: GroupId) -> None:
         """Fail all callbacks of a Raft group that this node no longer leads."""
-        for number, (asked_of, done) in list(self._asked.items()):
+        for number, (asked_of, done) in list(self._pending_reads.items()):
             if asked_of == group_id:
-                del self._asked[number]
+                del self._pending_reads[number]
                 done(False)
-        self.follows(group_id)
+        self.on_became_follower(group_id)
         for _, _, done in sorted(self._applying.pop(group_id, []), key=lambda item: item[:2]):
             done(False)
         for _, _, done in self._watches.pop(group_id, {}).values():
@@ -117,19 +117,19 @@ class Barriers:
 class ReplicaEvents:
     """Callbacks through which replicas notify the rest of the node. By default they do nothing."""
 
-    def leader_known(self, notice: LeaderNotice) -> None:
+    def on_leader_known(self, notice: LeaderNotice) -> None:
         """Called when a new leader or a new in-sync set of a Raft group becomes known."""
 
-    def peer_stalled(self, node: NodeId) -> None:
+    def on_peer_stalled(self, node: NodeId) -> None:
         """Called at every heartbeat while `node` has acknowledged none for half an election timeout."""
 
-    def peer_silent(self, node: NodeId) -> None:
+    def on_peer_silent(self, node: NodeId) -> None:
         """Called at every heartbeat while `node` has not been heard for an election timeout."""
 
-    def probation_changed(self, node: NodeId, has_begun: bool) -> None:
+    def on_probation_changed(self, node: NodeId, has_begun: bool) -> None:
         """Called when this node puts a peer on probation, or ends that."""
 
-    def group_progressed(self, replica: Replica) -> None:
+    def on_group_progressed(self, replica: Replica) -> None:
         """Called when a local replica has applied entries or changed its role."""
 
     def snapshot_ordered(self, order: SnapshotFetch) -> None:
@@ -139,33 +139,33 @@ class ReplicaEvents:
     def campaign_began(self, replica: Replica) -> None:
         """Called when a local replica requests votes in a new term. A failed pre-vote starts no term."""
 
-    def leadership_began(self, replica: Replica) -> None:
+    def on_leadership_began(self, replica: Replica) -> None:
         """Called when a local replica is elected leader."""
 
-    def leadership_ended(self, replica: Replica) -> None:
+    def on_leadership_ended(self, replica: Replica) -> None:
         """Called when a local replica stops leading, or now leads in another term."""
 
-    def replica_started_over(self, group: GroupId, reason: str) -> None:
+    def on_replica_started_over(self, group: GroupId, reason: str) -> None:
         """Called when a damaged local replica restarts empty. It is marked as possibly missing data, and does not vote,
         until it has caught up.
         """
 
-    def replica_reopened(self, group: GroupId) -> None:
+    def on_replica_reopened(self, group: GroupId) -> None:
         """Called before a replica that damage had halted is opened again, now that its files are repaired."""
 
-    def history_conflict(self, replica: Replica, conflict: str) -> None:
+    def on_history_conflict(self, replica: Replica, conflict: str) -> None:
         """Called when other replicas contradict entries that the local replica has committed.
 
-        ``replica_started_over`` follows if possible.
+        ``on_replica_started_over`` follows if possible.
         """
 
-    def replica_halted(self, replica: Replica) -> None:
+    def on_replica_halted(self, replica: Replica) -> None:
         """Called when a local replica halts. ``replica.halt_reason`` gives the reason."""
 
 
 class LeaderTable:
     """The leaders of all Raft groups as known to this node, and its own leaderships. ``known`` holds the latest leader
-    announcement for each group, and only ``learn`` changes it.
+    announcement for each group, and only ``store_announcement`` changes it.
     """
 
     def __init__(
@@ -186,7 +186,7 @@ class LeaderTable:
         self._events = events
         self._application = application
         self._lag_max = lag_max
-        self.probation = Probation(heartbeats, lag_max, events.probation_changed)
+        self.probation = Probation(heartbeats, lag_max, events.on_probation_changed)
         self.untold: dict[GroupId, LeaderNotice] = {}
         """The notices that ``take_notices`` will return."""
         self.led: dict[GroupId, Replica] = {}
@@ -202,16 +202,16 @@ class LeaderTable:
 
     # -- leaderships -------------------------------------------------------------------------------------------------
 
-    def changed(self, replica: Replica) -> bool:
+    def on_role_changed(self, replica: Replica) -> bool:
         """Handle a change of role, term or leader, and return whether a leadership began."""
         leads = replica.is_leader
         if replica.leadership is not None and (not leads or replica.leadership.term != replica.node.term):
             self.end(replica)
         if not leads:
-            self._barriers.follows(replica.id)
-        self._heartbeats.term_changed(replica.id)
+            self._barriers.on_became_follower(replica.id)
+        self._heartbeats.on_term_changed(replica.id)
         if replica.status.is_halted:
-            self._events.replica_halted(replica)
+            self._events.on_replica_halted(replica)
         elif replica.node.role is Role.CANDIDATE:
             self._events.campaign_began(replica)
         begins = leads and replica.leadership is None
@@ -225,45 +225,45 @@ class LeaderTable:
                 self.coordinated[replica.id] = replica
                 for began in self.on_coordinating:
                     began()
-            self._events.leadership_began(replica)
+            self._events.on_leadership_began(replica)
         leader = replica.node.leader
         if leader is not None and not leads:
-            self.learn(LeaderNotice(replica.id, replica.node.term, leader.node, ()))
+            self.store_announcement(LeaderNotice(replica.id, replica.node.term, leader.node, ()))
         return begins
 
     def end(self, replica: Replica) -> None:
         """End this node's leadership of the Raft group."""
         if replica.leadership is not None:
-            self._heartbeats.unlead(replica.id)
+            self._heartbeats.note_not_leading(replica.id)
             replica.leadership.end()
             replica.leadership = None
             del self.led[replica.id]
             self.coordinated.pop(replica.id, None)
             self._vouched.pop(replica.id, None)
-            self._events.leadership_ended(replica)
-        self._barriers.lost(replica.id)
+            self._events.on_leadership_ended(replica)
+        self._barriers.on_leadership_lost(replica.id)
 
-    def progressed(self, replica: Replica) -> None:
+    def on_progress(self, replica: Replica) -> None:
         """Handle entries that were persisted, committed, applied or acknowledged in a Raft group that this node
         leads.
         """
         leadership = replica.leadership
         assert leadership is not None
         if replica.node.membership is not self._vouched.get(replica.id):
-            self.vouch(replica)
+            self.add_to_heartbeats(replica)
         now = self._clock.tick()
         leadership.note_progress(now)
         if not leadership.all_in_sync:  # replicas leave the set only through ``tick``
             self._announce(replica, now)
 
-    def vouch(self, replica: Replica) -> None:
+    def add_to_heartbeats(self, replica: Replica) -> None:
         """If this node leads the replica's Raft group, include that leadership in its heartbeats to all nodes that have
         a replica of the group."""
         if replica.leadership is not None:
             membership = self._vouched[replica.id] = replica.node.membership
             replica.leadership.note_new_voters()
             nodes = {member.node for member in membership.all} - {self._me}
-            self._heartbeats.lead(replica.id, replica.leadership.term, nodes)
+            self._heartbeats.note_leading(replica.id, replica.leadership.term, nodes)
 
     def tick(self, replica: Replica, now: Tick) -> None:
         """Recheck the in-sync set, which may shrink when time passes or a peer's state gets worse."""
@@ -282,9 +282,9 @@ class LeaderTable:
         if leadership.announce(members):
             notice = LeaderNotice(replica.id, leadership.term, self._me, nodes_of(members), self.news + 1)
             self.untold[notice.group] = notice
-            self.learn(notice)
+            self.store_announcement(notice)
 
-    def learn(self, notice: LeaderNotice) -> None:
+    def store_announcement(self, notice: LeaderNotice) -> None:
         """Store a leader announcement unless a newer one is known. Each term has one leader process, which numbers its
         announcements."""
         previous = self.known.get(notice.group)
@@ -298,7 +298,7 @@ class LeaderTable:
             return
         self.known[notice.group] = notice
         self.news += 1
-        self._events.leader_known(notice)
+        self._events.on_leader_known(notice)
 
     def take_notices(self) -> Frame:
         """Return and clear the leader announcements that are due to be sent to every other node."""
@@ -306,7 +306,7 @@ class LeaderTable:
         self.untold = {}
         return Frame(notices=tuple(untold[group_id] for group_id in sorted(untold)))
 
-    def mine(self) -> Frame | None:
+    def own_announcements(self) -> Frame | None:
         """Return leader announcements for all Raft groups that this node leads, for a peer that may have missed
         them."""
         notices = tuple(notice for _, notice in sorted(self.known.items()) if notice.leader == self._me)
@@ -377,15 +377,15 @@ class ElectionLimiter:
     def add(self, group_id: GroupId, now: Tick) -> None:
         """Register a new Raft group that the local replica should lead."""
         self._new[group_id] = TRIES
-        self._stand([group_id], now)
+        self._start_campaigns([group_id], now)
 
-    def leave_to(self, group_id: GroupId, first: ReplicaId) -> None:
+    def defer_to_preferred(self, group_id: GroupId, first: ReplicaId) -> None:
         """Register a new Raft group whose preferred leader is another replica, `first`, so that the local replica
         delays its own election.
         """
         self._first_word[group_id] = first, FIRST_WORD, self._heartbeats.peer(first.node).held_version
 
-    def entered(self, replica: Replica) -> None:
+    def on_role_changed(self, replica: Replica) -> None:
         """Note that a Raft group is no longer new once it has a term, and no longer waits once it has a leader. Call
         this whenever the term or the leader may have changed."""
         if replica.node.leader is not None:
@@ -406,7 +406,7 @@ class ElectionLimiter:
 
     def campaign_allowed(self, replica: Replica, now: Tick) -> bool:
         """Return whether the replica may start an election now. If not, it waits until fewer elections are running on
-        this node (``hold_next``), or lets another replica go first.
+        this node (``start_delayed_elections``), or lets another replica go first.
         """
         if replica.id == CONTROLLER_GROUP:
             return True
@@ -415,7 +415,7 @@ class ElectionLimiter:
             return self._may_ask_silent_nodes(replica, now)
         if replica.id in self._standing:
             return True
-        if self._lets_go_first(replica.id, now):
+        if self._defers_to_preferred(replica.id, now):
             return False
         if not self._has_free_slot(now):
             self._waiting.setdefault(replica.id, replica.node.term)
@@ -442,7 +442,7 @@ class ElectionLimiter:
         self._waiting.pop(group_id, None)
         self._cut_off.pop(group_id, None)
 
-    def hold_next(self, now: Tick) -> list[GroupId]:
+    def start_delayed_elections(self, now: Tick) -> list[GroupId]:
         """Start the elections that were delayed by the limit on concurrent elections, as far as the limit now allows,
         unless another replica has already started one. Return their Raft groups.
         """
@@ -450,10 +450,10 @@ class ElectionLimiter:
         while self._waiting and self._has_free_slot(now):
             group_id = next(iter(self._waiting))
             if self._is_open(group_id, self._waiting.pop(group_id)):
-                held += self._stand([group_id], now)
+                held += self._start_campaigns([group_id], now)
         return held
 
-    def ask_again(self, now: Tick) -> list[GroupId]:
+    def retry_first_elections(self, now: Tick) -> list[GroupId]:
         """Retry the first election of the new Raft groups that this node should lead and that have had none yet. Call
         this at every heartbeat.
         """
@@ -462,9 +462,9 @@ class ElectionLimiter:
             self._new[group_id] -= 1
             if not self._new[group_id]:
                 del self._new[group_id]
-        return self._stand([group_id for group_id in asking if self._is_open(group_id, Term(0))], now)
+        return self._start_campaigns([group_id for group_id in asking if self._is_open(group_id, Term(0))], now)
 
-    def _stand(self, group_ids: list[GroupId], now: Tick) -> list[GroupId]:
+    def _start_campaigns(self, group_ids: list[GroupId], now: Tick) -> list[GroupId]:
         for group_id in group_ids:
             self._hosted[group_id].node.campaign(now)
         return group_ids
@@ -482,7 +482,7 @@ class ElectionLimiter:
             self._clear(now)
         return len(self._standing) < self._places
 
-    def _lets_go_first(self, group_id: GroupId, now: Tick) -> bool:
+    def _defers_to_preferred(self, group_id: GroupId, now: Tick) -> bool:
         if group_id not in self._first_word:
             return False
         first, timers, version = self._first_word[group_id]

@@ -42,7 +42,7 @@ class LedGroups:
         del self.terms[group], self.added_in[group]
         self._change(group)
 
-    def for_holder_of(self, version: int) -> LedSet:
+    def changes_since(self, version: int) -> LedSet:
         """Return the changes to the set of Raft groups that this node leads, for a peer that has `version` of the set.
         A peer with version 0 gets the whole set."""
         if version < self._since:
@@ -50,7 +50,7 @@ class LedGroups:
         changes = {group: self.terms.get(group, _LEFT) for group in sorted(self._changed_in)}
         return LedSet(self.version, changes, self._since)
 
-    def acknowledged(self, version: int) -> None:
+    def note_acknowledged(self, version: int) -> None:
         """Forget the changes up to `version`, which the peer has acknowledged."""
         if version > self._since:
             self._since = version

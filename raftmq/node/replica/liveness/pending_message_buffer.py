@@ -23,7 +23,7 @@ class EarlyMessages:
 
     def __init__(self) -> None:
         self._newest = CONTROLLER_GROUP
-        self._kept: dict[GroupId, list[Message]] = {}
+        self._by_group: dict[GroupId, list[Message]] = {}
         self._old: list[GroupId] = []
         """Groups that already had buffered messages at the last heartbeat."""
 
@@ -32,22 +32,22 @@ class EarlyMessages:
         created."""
         if group_id <= self._newest or message.term > 1:
             return
-        if group_id in self._kept or len(self._kept) < GROUPS_MAX:
-            kept = self._kept.setdefault(group_id, [])
+        if group_id in self._by_group or len(self._by_group) < GROUPS_MAX:
+            kept = self._by_group.setdefault(group_id, [])
             if len(kept) < OF_GROUP_MAX:
                 kept.append(message)
 
     def take(self, group_id: GroupId) -> list[Message]:
         """Remove and return the messages for a replica that was just created, in order."""
         self._newest = max(self._newest, group_id)
-        return self._kept.pop(group_id, [])
+        return self._by_group.pop(group_id, [])
 
     def expire(self) -> None:
         """Drop old messages. Call this at every heartbeat, so that nothing is kept for more than two intervals."""
         for group_id in self._old:
-            self._kept.pop(group_id, None)
-        self._old = list(self._kept)
+            self._by_group.pop(group_id, None)
+        self._old = list(self._by_group)
 
     def clear(self) -> None:
         """Drop all messages, because a peer process has ended and its messages no longer count."""
-        self._kept.clear()
+        self._by_group.clear()

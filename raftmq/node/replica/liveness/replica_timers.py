@@ -109,11 +109,11 @@ class ReplicaTimers:
         elif was_paused:
             self._listens_until = Tick(now + self._interval)
             return
-        since = self._heard_since(now)
+        since = self._contact_cutoff(now)
         for group in self._due(now):
             if group.tick(now):
                 self._touch(group.id)
-            elif not self._rests(group, since):
+            elif not self._can_stay_idle(group, since):
                 self.reschedule(group)
 
     def wake(self, node: NodeId, groups: Collection[GroupId] | None = None) -> None:
@@ -135,12 +135,12 @@ class ReplicaTimers:
     def wake_silent(self, now: Tick) -> None:
         """Restart the timers of the idle Raft groups that rely on a node which has been silent for too long. Call this
         at every heartbeat."""
-        since = self._heard_since(now)
+        since = self._contact_cutoff(now)
         for node in sorted(self._resting):
             if not self._heartbeats.is_steady(node, since):
                 self.wake(node)
 
-    def _heard_since(self, now: Tick) -> Tick:
+    def _contact_cutoff(self, now: Tick) -> Tick:
         """Return the time since which a peer must have been heard from for idle Raft groups to keep their election
         timers suspended.
 
@@ -149,7 +149,7 @@ class ReplicaTimers:
         """
         return Tick(now - self._adaptive_timeout.shortest + 2 * self._interval)
 
-    def _rests(self, replica: Replica, since: Tick) -> bool:
+    def _can_stay_idle(self, replica: Replica, since: Tick) -> bool:
         nodes = {member.node for member in replica.idle_while_alive(since)}
         if not nodes or not all(self._heartbeats.is_steady(node, since) for node in nodes):
             return False

@@ -92,12 +92,12 @@ class Copies:
         search = Search(max(applied, replica.row.commit_index))
         if remains.content.whole is None and self._may_become_readable(remains.generation):
             search.unreached.append(f"the disk of node {replica.me.node}, which reports read errors,")
-        cached = [replica.entry(LogIndex(index)) for run in remains.missing() for index in run]
+        cached = [replica.entry(LogIndex(index)) for run in remains.missing_runs() for index in run]
         remains.add_copies(list(filter(None, cached)), partial(_is_ours, replica, remains, search, 0))
         for node in self._other_nodes(replica):
-            if not remains.missing():
+            if not remains.missing_runs():
                 return search
-            if self._replicas.silence(node) < SILENT_MS:
+            if self._replicas.silence_ms(node) < SILENT_MS:
                 with suppress(RaftmqError, CorruptEntry):  # An earlier release responds with Unimplemented.
                     if await self._from_node(node, replica, remains, search, set_aside=False):
                         await self._from_node(node, replica, remains, search, set_aside=True)
@@ -125,7 +125,7 @@ class Copies:
     ) -> bool:
         """Add what one copy of the log on `node` has. Return whether that node also has one that it set aside."""
         has_set_aside = False
-        for run in remains.missing():
+        for run in remains.missing_runs():
             copies = list[LogEntry]()
             index = run.start
             committed = 0
@@ -151,7 +151,7 @@ class Copies:
     async def _from_object_store(self, replica: Replica, remains: Remains, search: Search) -> None:
         if (manifest := replica.manifest) is None:
             return
-        for run in remains.missing():
+        for run in remains.missing_runs():
             copies = list[LogEntry]()
             index = run.start
             while (segments := list(islice(manifest.from_index(LogIndex(index)), 1))) and (
@@ -172,7 +172,9 @@ class Copies:
         row = replica.row
         first = request.first_index
         end = request.next_index
-        generation, stored_until = (row.damaged, 0) if request.set_aside else (row.generation, _committed(replica))
+        generation, stored_until = (
+            (row.damaged, 0) if request.set_aside else (row.generation, _committed_on_disk(replica))
+        )
         if not request.set_aside:
             response.commit_index = stored_until
             response.start_index = row.raft_start
@@ -209,7 +211,7 @@ class Copies:
                 entries = self._store.read_entries(generation, first, LogIndex(last), PART_BYTES)
             except SegmentDamaged as damage:
                 if (remains := Rewriter(self._store).examine(generation, damage.number)) is not None:
-                    entries, next_index = _intact(remains, range(first, min(wanted.stop, damage.next_index)))
+                    entries, next_index = _intact_entries(remains, range(first, min(wanted.stop, damage.next_index)))
                     return _Part(entries, next_index, damage, is_unreadable=remains.content.whole is None)
             except StorageError as error:
                 is_unreadable = is_io_error(error)
@@ -218,7 +220,7 @@ class Copies:
         return _Part([], first + 1 if first <= stored_until else 0, is_unreadable=is_unreadable)
 
 
-def _intact(remains: Remains, wanted: range) -> tuple[list[LogEntry], int]:
+def _intact_entries(remains: Remains, wanted: range) -> tuple[list[LogEntry], int]:
     entries = list[LogEntry]()
     room = PART_BYTES
     for entry in filter(None, map(remains.entries.get, wanted)):
@@ -228,7 +230,7 @@ def _intact(remains: Remains, wanted: range) -> tuple[list[LogEntry], int]:
     return entries, wanted.stop
 
 
-def _committed(replica: Replica) -> LogIndex:
+def _committed_on_disk(replica: Replica) -> LogIndex:
     """Return an index up to which the entries on this replica's disk are committed."""
     return max(replica.row.commit_index, min(replica.node.commit_index, replica.node.persisted_index))
 

@@ -108,7 +108,7 @@ class DamageLog:
                     yield (last := placeholder(entry.index, term, range(entry.base_offset, entry.next_offset), *stamps))
                 first = damage.next_index
 
-    def unlocated(self, replica: Replica, reason: str) -> None:
+    def note_unlocated_damage(self, replica: Replica, reason: str) -> None:
         """Record that a read of the replica's data has failed twice, so that it may have to be rebuilt.
 
         This is ignored while the replica has a damaged segment file, which is the likelier cause. If it was not, the

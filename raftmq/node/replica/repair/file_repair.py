@@ -23,7 +23,7 @@ from raftmq.core.metadata.feature_gates import PLACEHOLDERS
 from raftmq.core.metadata.state_machine import MetadataMachine
 from raftmq.core.records.batch import GAP_MAX
 from raftmq.core.records.log_entry import LogEntry
-from raftmq.core.records.lost_entries import MissingRun, Prospect, permission_to_replace, prospect_of
+from raftmq.core.records.lost_entries import MissingRun, Prospect, permission_to_replace, recovery_prospect
 from raftmq.core.records.placeholders import placeholder
 from raftmq.core.records.state_machine import StateMachine
 from raftmq.errors import DataLoss, NotReady, RaftmqError
@@ -92,7 +92,7 @@ class FileRepair:
                 file.failures, file.obstacle = file.failures + 1, error.message
                 if is_repeated and (replica := self._damage.holder(file)) is not None:  # The database is damaged too.
                     self._damage.remove(file)
-                    self._damage.unlocated(replica, error.message)
+                    self._damage.note_unlocated_damage(replica, error.message)
                 return 0
 
     async def _attempt(self, file: DamagedFile, give_up: range, offered: Sequence[LogEntry]) -> int:
@@ -146,7 +146,7 @@ class FileRepair:
         if permission_to_replace(run, give_up) and has_placeholders and is_next:
             await self._store_state(replica)
             remains.entries.update((entry.index, entry) for entry in placeholders())
-            assert not remains.missing()
+            assert not remains.missing_runs()
             return run.readable
         _note_failure(file, run, search)
         if not run.is_applied and not replica.status.is_halted and self._damage.holder(file) is replica:
@@ -154,7 +154,7 @@ class FileRepair:
             replica.halt(file.reason, is_damaged=True)
         if file.is_lost and has_placeholders and replica.status is ReplicaStatus.DAMAGED and len(held) <= GAP_MAX:
             assert run.is_applied, "no placeholder is ever applied"
-            file.stand_ins = _stand_ins(placeholders(), held)
+            file.stand_ins = _merge_placeholder_offsets(placeholders(), held)
         cannot_open = replica.status is ReplicaStatus.DAMAGED and not file.stand_ins
         file.needs_rebuild = cannot_open or (run.is_trimmed_elsewhere and replica.is_compacted)
         return range(0)
@@ -171,7 +171,7 @@ class FileRepair:
         """Wait until the replica's state is durable, so that no start will apply a placeholder."""
         if replica.status.is_running and self._replicas.group(replica.id) is replica:
             self._replicas.write(take_state_ops(replica.machine, replica.generation))
-        await durable(self._replicas)
+        await wait_until_durable(self._replicas)
 
     async def _replace(self, file: DamagedFile, remains: Remains) -> bool:
         """Write what `remains` has in the place of `file`, and return whether nothing is missing any more."""
@@ -191,7 +191,7 @@ class FileRepair:
         return await self._reader.read(lambda _: work(), file.generation, "a damaged segment file")
 
 
-async def durable(replicas: ReplicaManager) -> None:
+async def wait_until_durable(replicas: ReplicaManager) -> None:
     """Wait until all writes that the replicas have queued are durable."""
     done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
     replicas.write([], partial(complete_future, done, None), must_sync=True)
@@ -213,7 +213,7 @@ def _run(rewriter: Rewriter, remains: Remains) -> list[Segment] | NotReady:
         return NotReady("the disk reports read errors, even for new files")
 
 
-def _stand_ins(placeholders: list[LogEntry], offsets: range) -> list[LogEntry]:
+def _merge_placeholder_offsets(placeholders: list[LogEntry], offsets: range) -> list[LogEntry]:
     """Move all offsets to the first placeholder. Retention then removes none of the entries before it has removed all
     their records, which matters if the file is put back."""
     spans = [offsets, *[range(offsets.stop, offsets.stop)] * (len(placeholders) - 1)]
@@ -224,11 +224,11 @@ def _stand_ins(placeholders: list[LogEntry], offsets: range) -> list[LogEntry]:
 
 
 def _missing_records(remains: Remains) -> int:
-    return sum(len(remains.offsets(run)) for run in remains.missing())
+    return sum(len(remains.offsets(run)) for run in remains.missing_runs())
 
 
 def _missing_run(remains: Remains, machine: StateMachine, search: Search) -> MissingRun:
-    (indexes,) = remains.missing()
+    (indexes,) = remains.missing_runs()
     held = remains.offsets(indexes)
     return MissingRun(
         indexes,
@@ -247,7 +247,7 @@ def _note_failure(file: DamagedFile, run: MissingRun, search: Search) -> None:
     file.failures += 1
     file.offsets = run.readable
     file.asked = frozenset(search.asked)
-    file.obstacle = _OBSTACLES[prospect_of(run)].format(sources=" and ".join(search.unreached))
+    file.obstacle = _OBSTACLES[recovery_prospect(run)].format(sources=" and ".join(search.unreached))
     if file.is_lost and not was_lost:
         _log.error(
             "every replica has lost these records", group=file.group, first=file.offsets[0], last=file.offsets[-1]

@@ -36,24 +36,24 @@ class RepairingReader:
     async def read_entries(
         self, generation: Generation, first: LogIndex, last: LogIndex, max_bytes: int
     ) -> list[LogEntry]:
-        return await self._repaired(partial(self._reader.read_entries, generation, first, last, max_bytes))
+        return await self._read_with_repair(partial(self._reader.read_entries, generation, first, last, max_bytes))
 
     async def read_batches(self, generation: Generation, offset: Offset, end: Offset, max_bytes: int) -> list[BatchRow]:
-        return await self._repaired(partial(self._reader.read_batches, generation, offset, end, max_bytes))
+        return await self._read_with_repair(partial(self._reader.read_batches, generation, offset, end, max_bytes))
 
     async def read(self, work: Callable[[Store], T], generation: Generation, what: str) -> T:
-        return await self._repaired(partial(self._reader.read, work, generation, what))
+        return await self._read_with_repair(partial(self._reader.read, work, generation, what))
 
-    async def _repaired(self, read: Callable[[], Awaitable[T]]) -> T:
+    async def _read_with_repair(self, read: Callable[[], Awaitable[T]]) -> T:
         deadline = None
         while True:
             try:
                 return await read()
             except DataLoss as loss:
-                if (file := self._file(loss.__cause__)) is None:
+                if (file := self._report_damaged_file(loss.__cause__)) is None:
                     raise
             if file.failures:
-                raise _unreadable(file)
+                raise _unreadable_error(file)
             loop = asyncio.get_running_loop()
             deadline = deadline or loop.time() + WAIT_S
             attempted: asyncio.Future[None] = loop.create_future()
@@ -62,9 +62,9 @@ class RepairingReader:
                 async with asyncio.timeout_at(deadline):
                     await attempted
             except TimeoutError:
-                raise _unreadable(file) from None
+                raise _unreadable_error(file) from None
 
-    def _file(self, cause: BaseException | None) -> DamagedFile | None:
+    def _report_damaged_file(self, cause: BaseException | None) -> DamagedFile | None:
         """Report the damaged file that `cause` names, unless its replica is gone."""
         if isinstance(cause, SegmentDamaged):
             for replica in self._replicas.groups.values():
@@ -73,7 +73,7 @@ class RepairingReader:
         return None
 
 
-def _unreadable(file: DamagedFile) -> RaftmqError:
+def _unreadable_error(file: DamagedFile) -> RaftmqError:
     if not file.is_lost:
         return NotReady(f"the records are damaged on this node: {file.obstacle or 'their repair is in progress'}")
     first = file.offsets.start

@@ -30,7 +30,7 @@ from __future__ import annotations
 from typing import NamedTuple, Protocol
 
 from raftmq.common.ids import CONTROLLER_GROUP, GroupId, ReplicaId, Term, Tick
-from raftmq.core.raft.membership import halves, majority
+from raftmq.core.raft.membership import majority, voter_sets
 from raftmq.core.raft.messages import HeartbeatReply
 from raftmq.errors import NotLeader, PreconditionFailed
 from raftmq.node.io_interfaces import ReplicaRow
@@ -66,7 +66,7 @@ class ReplicaRebuilder:
         self._started_over: dict[GroupId, int] = {}
         """The size that each replica which this process has emptied was expected to reach."""
 
-    def consent(self, group: GroupId, applicant: ReplicaId, term: Term, now: Tick) -> Consent:
+    def allow_rebuild(self, group: GroupId, applicant: ReplicaId, term: Term, now: Tick) -> Consent:
         """As the leader, allow `applicant`, which is in `term`, to start again empty. Raises NotLeader or
         PreconditionFailed."""
         replica = self._host.group(group)
@@ -81,7 +81,7 @@ class ReplicaRebuilder:
             raise PreconditionFailed("the leader's replica is damaged too")
         leadership = replica.leadership
         survivors = set(leadership.in_sync.caught_up(now)) - leadership.rebuilding - {applicant}
-        if any(len(voters & survivors) < majority(len(voters)) for voters in halves(replica.node.membership)):
+        if any(len(voters & survivors) < majority(len(voters)) for voters in voter_sets(replica.node.membership)):
             is_pair = group != CONTROLLER_GROUP and len(replica.node.membership.voters) == 2
             raise PreconditionFailed(
                 NEEDS_MOVE if is_pair else "the other replicas that are in sync are not a majority"
@@ -108,7 +108,7 @@ class ReplicaRebuilder:
                 f"{max(0, spare_bytes) / 1e6:,.0f} MB"
             )
         self._started_over[replica.id] = consent.stored_bytes
-        self._host.events.replica_started_over(replica.id, reason)
+        self._host.events.on_replica_started_over(replica.id, reason)
         row, ops = rebuilt_row(replica.row, self._host.new_generation())
         self._host.write(ops, must_sync=True)
         self._host.reopen(row)

@@ -18,7 +18,7 @@ from raftmq.node.peer_rpc_registry import PeerMethod, PeerMethods
 from raftmq.node.replica.local_replicas import LocalReplicas
 from raftmq.node.replica.repair.copies import CALL_TIMEOUT_MS, Copies
 from raftmq.node.replica.repair.damage import DamagedFile
-from raftmq.node.replica.repair.file_repair import FileRepair, durable
+from raftmq.node.replica.repair.file_repair import FileRepair, wait_until_durable
 from raftmq.node.replica.repair.rebuilder import Consent
 from raftmq.node.replica.replica import Replica
 from raftmq.node.replica.snapshots.transfer import LogReader
@@ -68,24 +68,24 @@ class Repairer:
         self._spare_bytes = spare_bytes
         copies = Copies(replicas, store, reader, forward, remote_log)
         self.files = FileRepair(replicas, store, reader, copies, cluster_version)
-        self._found = asyncio.Event()
-        self._damage.on_found = self._found.set
+        self._damage_event = asyncio.Event()
+        self._damage.on_found = self._damage_event.set
         self._next_rebuild = 0.0
         self._hand_overs: dict[GroupId, tuple[float, int]] = {}
         """When each damaged replica may next give up its leadership, and how often it has done so."""
         self.obstacles: dict[GroupId, str] = {}
         """Why each replica that needs a rebuild is still waiting for it."""
-        self.peer_methods = PeerMethods.joined(
+        self.peer_methods = PeerMethods.merge(
             copies.peer_methods,
-            ASK_TO_REBUILD.handled_by(self._consent),
-            GIVE_UP_LOST.handled_by(self._give_up),
+            ASK_TO_REBUILD.handled_by(self._answer_rebuild_request),
+            GIVE_UP_LOST.handled_by(self._abandon_locally),
             OFFER_COPIES.handled_by(self._restore),
         )
 
     async def run(self) -> None:
         loop = asyncio.get_running_loop()
         while True:
-            self._found.clear()
+            self._damage_event.clear()
             due = [file for file in self._damage.files if file.due <= loop.time()]
             if due:
                 await self._attempt(max(due, key=lambda file: len(file.waiters)))
@@ -96,7 +96,7 @@ class Repairer:
                 has_work = self._damage.files or self._damage.replicas() or self.obstacles
                 with suppress(TimeoutError):
                     async with asyncio.timeout(RETRY_S if has_work else None):
-                        await self._found.wait()
+                        await self._damage_event.wait()
 
     # -- single files ------------------------------------------------------------------------------------------------
 
@@ -125,9 +125,9 @@ class Repairer:
         ):
             return
         reason = replica.halt_reason
-        await durable(self._replicas)
+        await wait_until_durable(self._replicas)
         if self._replicas.group(replica.id) is replica and replica.halt_reason == reason:
-            self._replicas.events.replica_reopened(replica.id)
+            self._replicas.events.on_replica_reopened(replica.id)
             self._replicas.reopen(replica.row)
 
     async def restore(self, group: GroupId, nodes: Iterable[NodeId], copies: Sequence[repair_pb2.EntryCopy]) -> int:
@@ -157,7 +157,7 @@ class Repairer:
         restored = 0
         for file in self._files_in_turn(request.group, max):  # The entries of each file prove those before them.
             restored += await self._attempt(file, offered=offered)
-        await durable(self._replicas)
+        await wait_until_durable(self._replicas)
         return repair_pb2.OfferCopiesResponse(offsets=restored)
 
     def _files_in_turn(self, group: int, first_of: Callable[..., DamagedFile]) -> Iterator[DamagedFile]:
@@ -170,7 +170,7 @@ class Repairer:
     def _to(self, node: NodeId) -> Callable[..., Awaitable[bytes]]:
         return self.peer_methods.call if node == self._replicas.me.node else partial(self._forward, node)
 
-    async def give_up(self, group: GroupId, nodes: Iterable[NodeId], offsets: range) -> int:
+    async def abandon_lost_records(self, group: GroupId, nodes: Iterable[NodeId], offsets: range) -> int:
         """Have the replicas on `nodes` replace the records within `offsets` that all of them have lost, and return the
         number of those. Raises PreconditionFailed, without any effect, unless every replica responds at first.
 
@@ -180,7 +180,7 @@ class Repairer:
         nodes = sorted(nodes)
         for node in nodes:
             try:
-                await self._give_up_on(node, group, range(0))
+                await self._abandon_on_node(node, group, range(0))
             except (Unavailable, DeadlineExceeded) as error:
                 raise PreconditionFailed(
                     f"node {node} may have a copy, but does not respond: {error.message}"
@@ -188,18 +188,20 @@ class Repairer:
         given_up = 0
         for node in nodes:
             try:
-                given_up = max(given_up, await self._give_up_on(node, group, offsets))
+                given_up = max(given_up, await self._abandon_on_node(node, group, offsets))
             except RaftmqError as error:
                 if not given_up:
                     raise
                 _log.info("a replica will give up lost records later", group=group, peer=node, reason=error.message)
         return given_up
 
-    async def _give_up_on(self, node: NodeId, group: GroupId, offsets: range) -> int:
+    async def _abandon_on_node(self, node: NodeId, group: GroupId, offsets: range) -> int:
         request = repair_pb2.GiveUpLostRequest(group=group, first_offset=offsets.start, next_offset=offsets.stop)
         return (await GIVE_UP_LOST.call(self._to(node), request, GIVE_UP_TIMEOUT_MS)).offsets
 
-    async def _give_up(self, request: repair_pb2.GiveUpLostRequest, _timeout_ms: int) -> repair_pb2.GiveUpLostResponse:
+    async def _abandon_locally(
+        self, request: repair_pb2.GiveUpLostRequest, _timeout_ms: int
+    ) -> repair_pb2.GiveUpLostResponse:
         """Give up the named records that this replica knows to be lost, after asking the others once more. Raises
         PreconditionFailed only if nothing was given up."""
         named = range(request.first_offset, request.next_offset)
@@ -211,7 +213,7 @@ class Repairer:
                 obstacle = obstacle or file.obstacle
         if obstacle and not given_up:
             raise PreconditionFailed(f"the records may not be lost: {obstacle}")
-        await durable(self._replicas)
+        await wait_until_durable(self._replicas)
         return repair_pb2.GiveUpLostResponse(offsets=given_up)
 
     # -- whole replicas ----------------------------------------------------------------------------------------------
@@ -233,7 +235,7 @@ class Repairer:
     async def _rebuild(self, replica: Replica, reason: str, files: list[DamagedFile]) -> None:
         """Start the replica again empty if its leader consents. Raises RaftmqError, which says why not."""
         if replica.is_leader:
-            self._hand_over(replica)
+            self._transfer_leadership(replica)
             raise PreconditionFailed("another replica has to lead first")
         if not self._replicas.rebuilder.may_start_over(replica):
             raise PreconditionFailed("it was rebuilt already since the node started, so the disk may be failing")
@@ -249,7 +251,7 @@ class Repairer:
         consent = Consent(Term(response.term), response.stored_bytes)
         self._replicas.rebuilder.start_over(replica, reason, consent, self._spare_bytes())
 
-    def _hand_over(self, replica: Replica) -> None:
+    def _transfer_leadership(self, replica: Replica) -> None:
         """Transfer the leadership to the other replicas in turn, because they may be damaged too, and hand it back."""
         if replica.leadership is None:
             raise PreconditionFailed("it has only just been elected")
@@ -261,13 +263,13 @@ class Repairer:
             self._replicas.transfer(replica.id, others[turn % len(others)].node)
             self._hand_overs[replica.id] = now + min(2**turn, HAND_OVER_MAX_S), turn + 1
 
-    async def _consent(
+    async def _answer_rebuild_request(
         self, request: repair_pb2.AskToRebuildRequest, _timeout_ms: int
     ) -> repair_pb2.AskToRebuildResponse:
         applicant = ReplicaId(NodeId(request.node), StoreId(request.store))
         group = GroupId(request.group)
         term = Term(request.term)
-        consent = self._replicas.rebuilder.consent(group, applicant, term, self._clock.tick())
+        consent = self._replicas.rebuilder.allow_rebuild(group, applicant, term, self._clock.tick())
         return repair_pb2.AskToRebuildResponse(term=consent.term, stored_bytes=consent.stored_bytes)
 
 

@@ -79,21 +79,21 @@ class LogCopies:
 
         Raises Overloaded, DataLoss, or NotReady if this replica does not reach such a state soon.
         """
-        with self._states.taken():
-            replica, cut = await self._cut(group_id, at_least)
-            with replica.compaction_state.held():
+        with self._states.hold_slot():
+            replica, cut = await self._capture_with_retries(group_id, at_least)
+            with replica.compaction_state.pause():
                 yield _with_evicted(replica, cut.head)
                 async with aclosing(state_parts(self._replicas, self._reader, replica, cut, PART_BYTES)) as state:
                     async for part in state:
                         yield part
                 if cut.has_segment or group_id == CONTROLLER_GROUP:
-                    async with aclosing(self._compacted(replica, cut)) as parts:
+                    async with aclosing(self._compacted_parts(replica, cut)) as parts:
                         async for compacted in parts:
                             yield compacted
             if cut.has_segment:
                 self._replicas.touch(group_id)  # compaction was paused
 
-    async def _compacted(
+    async def _compacted_parts(
         self, replica: Replica, cut: OutgoingSnapshot
     ) -> AsyncGenerator[SnapshotSegment | SnapshotEntries, None]:
         async with aclosing(segment_parts(self._reader, cut.generation, PART_BYTES)) as records:
@@ -117,20 +117,20 @@ class LogCopies:
         Raises NotReady if this replica does not know yet that `last` is committed, or its log changes during each read.
         Also raises Overloaded, DataLoss, and the error of `expect_metadata_entry`.
         """
-        with self._logs.taken():
+        with self._logs.hold_slot():
             for is_last in (False, True):  # try twice: damage persists, but a transient bit flip does not
-                replica = _present(self._replicas, group_id)
+                replica = _require_replica(self._replicas, group_id)
                 if replica.machine.applied_index < last or replica.node.persisted_index < last:
                     raise NotReady(
                         f"this replica has not yet persisted and applied entry {last} of Raft group {group_id}"
                     )
                 expect_metadata_entry(replica.row, first)
                 if first < replica.row.raft_start:
-                    return await self._evicted(replica, first, last, max_bytes)
+                    return await self._read_evicted(replica, first, last, max_bytes)
                 try:
                     entries = await self._reader.read_entries(replica.generation, first, last, max_bytes)
                 except DataLoss as loss:
-                    self._judge(replica, first, loss, is_last)
+                    self._on_read_failed(replica, first, loss, is_last)
                 else:
                     await self._throttle(sum(entry.size for entry in entries))
                     start = replica.row.raft_start if replica.manifest is None else min(first, replica.row.raft_start)
@@ -139,7 +139,7 @@ class LogCopies:
             f"the log of Raft group {group_id} was truncated or replaced by a snapshot during the backup read"
         )
 
-    async def _evicted(self, replica: Replica, first: LogIndex, last: LogIndex, max_bytes: int) -> LogPart:
+    async def _read_evicted(self, replica: Replica, first: LogIndex, last: LogIndex, max_bytes: int) -> LogPart:
         """Read entries that have left the disk from the object store, or return none if it does not have them."""
         segments = [] if replica.manifest is None else list(islice(replica.manifest.from_index(first), 2))
         if not segments or segments[0].first_index > first:
@@ -160,9 +160,9 @@ class LogCopies:
         self._throttled_until = max(now, self._throttled_until) + size / self._bytes_per_s
         await asyncio.sleep(self._throttled_until - now)
 
-    async def _cut(self, group_id: GroupId, at_least: LogIndex) -> tuple[Replica, OutgoingSnapshot]:
+    async def _capture_with_retries(self, group_id: GroupId, at_least: LogIndex) -> tuple[Replica, OutgoingSnapshot]:
         for _ in range(CUT_TRIES):  # under load, applied entries are often not yet durable here
-            replica = _present(self._replicas, group_id)
+            replica = _require_replica(self._replicas, group_id)
             try:
                 cut = capture_snapshot(replica, LogIndex(0)) if replica.machine.applied_index >= at_least else None
             except StorageError as error:
@@ -172,12 +172,12 @@ class LogCopies:
             await asyncio.sleep(CUT_PAUSE_S)
         raise NotReady(f"the replica of Raft group {group_id} on this node has not reached entry {at_least} yet")
 
-    def _judge(self, replica: Replica, first: LogIndex, loss: DataLoss, is_last: bool) -> None:
+    def _on_read_failed(self, replica: Replica, first: LogIndex, loss: DataLoss, is_last: bool) -> None:
         """Handle a failed backup read. If it was the last attempt, report the replica as damaged and raise `loss`,
         unless the entries were deleted or replaced by a snapshot meanwhile."""
         is_there = self._replicas.group(replica.id) is replica and replica.row.generation == replica.generation
         if is_last and is_there and first >= replica.row.raft_start:
-            self._replicas.damage_found(replica, loss.message)
+            self._replicas.on_damage_found(replica, loss.message)
             raise loss
 
 
@@ -189,7 +189,7 @@ class _ConcurrencyLimit:
         self._taken = 0
 
     @contextmanager
-    def taken(self) -> Iterator[None]:
+    def hold_slot(self) -> Iterator[None]:
         if self._taken >= AT_ONCE:
             raise Overloaded(
                 f"this node is already reading {self._taken} {self._what} for backups", retry_after_ms=RETRY_MS
@@ -220,7 +220,7 @@ def _with_evicted(replica: Replica, head: SnapshotHead) -> SnapshotHead:
     log_start = replica.machine.log_start_offset
     if replica.manifest is None or log_start >= head.anchor.offset:
         return head
-    first = replica.manifest.holding(log_start)
+    first = replica.manifest.segment_containing(log_start)
     assert first is not None, "every readable record is on the disk or in the manifest"
     anchor = Anchor(
         first.previous_term, first.previous_chain, first.first_offset, first.previous_log_tick, first.previous_wall_ms
@@ -228,7 +228,7 @@ def _with_evicted(replica: Replica, head: SnapshotHead) -> SnapshotHead:
     return replace(head, raft_start=first.first_index, first_index=first.first_index, anchor=anchor)
 
 
-def _present(replicas: ReplicaManager, group_id: GroupId) -> Replica:
+def _require_replica(replicas: ReplicaManager, group_id: GroupId) -> Replica:
     """Return the local replica. Raises NotReady if there is none in service."""
     replica = replicas.group(group_id)
     if replica is None or not replica.status.is_running:

@@ -12,7 +12,7 @@ entries are the same on every replica, so an interrupted stream may resume from 
 entries already fetched stay valid, and only the state is sent again.
 
 In a compacted partition, a replica's log begins where its segment ends. So the segment does not change while a snapshot
-is sent (``CompactionState.held``), and an interrupted stream resumes only from a compatible source (``install``).
+is sent (``CompactionState.pause``), and an interrupted stream resumes only from a compatible source (``install``).
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ class OutgoingSnapshot:
         """Whether the compacted segment is sent. If not, there is none, or the receiver already has one."""
         return bool(self.head.base) and self.head.first_index == self.head.raft_start
 
-    def ending(self, part_bytes: int = PART_BYTES) -> Iterator[SnapshotState | SnapshotEnd]:
+    def state_parts(self, part_bytes: int = PART_BYTES) -> Iterator[SnapshotState | SnapshotEnd]:
         """Yield the snapshot's parts that follow the log entries: the state machine's keys and values, and then their
         checksum. Raises StorageError."""
         part: list[StateRow] = []

@@ -118,7 +118,7 @@ class IncomingSnapshot(Generic[Machine]):
             return False
         return head.first_index == self.next_index <= head.meta.index + 1
 
-    def take(self, part: SnapshotPart) -> list[WriteOp]:
+    def accept_part(self, part: SnapshotPart) -> list[WriteOp]:
         """Verify `part` and return its writes. Raises CorruptEntry if it is invalid.
 
         The end of a large state must be passed repeatedly, until ``is_whole``. Each call builds part of its indexes.
@@ -157,7 +157,7 @@ class IncomingSnapshot(Generic[Machine]):
     def take_end(self, end: SnapshotEnd) -> None:
         """Complete the snapshot at once. Raises CorruptEntry."""
         while not self.is_whole:
-            self.take(end)
+            self.accept_part(end)
 
     def row(self, old: ReplicaRow) -> ReplicaRow:
         """Return the replica metadata that replaces `old` after the install. The term, the vote and the ``suspect``
@@ -239,7 +239,7 @@ class IncomingSnapshot(Generic[Machine]):
     def _add_offloaded_extents(self) -> bool:
         """Extend the extents by a part of the manifest, and return whether one was missing."""
         machine = self.machine
-        manifest = machine.offloaded
+        manifest = machine.offloaded_manifest
         return manifest is not None and self.extents.prepend(manifest, self._start, machine.log_start_offset)
 
     def _covers_log_start(self) -> bool:
@@ -252,8 +252,8 @@ class IncomingSnapshot(Generic[Machine]):
         machine = self.machine
         segment = self.segment
         if segment is None:
-            if (manifest := machine.offloaded) is not None:
-                return manifest.covers(machine.log_start_offset, self._anchor.offset)
+            if (manifest := machine.offloaded_manifest) is not None:
+                return manifest.covers_until(machine.log_start_offset, self._anchor.offset)
             return machine.log_start_offset >= self._anchor.offset
         target = machine.compaction_target
         return (

@@ -32,9 +32,9 @@ class SnapshotFetch:
 class SnapshotInstaller:
     """Tracks and installs the snapshots that this node is receiving.
 
-    ``ReplicaEvents.snapshot_ordered`` says what to fetch. The fetching task passes the parts to ``take``, and calls
-    ``ended`` when no more will come, for whatever reason. The leader repeats its request for as long as necessary, and
-    the next fetch resumes where this one stopped.
+    ``ReplicaEvents.snapshot_ordered`` says what to fetch. The fetching task passes the parts to ``accept_part``, and
+    calls ``on_transfer_ended`` when no more will come, for whatever reason. The leader repeats its request for as long
+    as necessary, and the next fetch resumes where this one stopped.
     """
 
     def __init__(self, owner: ReplicaHost, heartbeats: NodeHeartbeats, fetch: Callable[[SnapshotFetch], None]) -> None:
@@ -44,7 +44,7 @@ class SnapshotInstaller:
         self._snapshots: dict[GroupId, IncomingSnapshot[StateMachine]] = {}
         self._fetching: set[GroupId] = set()
 
-    def order(self, replica: Replica) -> None:
+    def request_fetch(self, replica: Replica) -> None:
         """Start fetching a snapshot because the replica's leader has requested it. Nothing is fetched if the disk is
         full; the leader repeats its request later."""
         leader = replica.node.leader
@@ -55,7 +55,7 @@ class SnapshotInstaller:
         from_index = LogIndex(0) if incoming is None else incoming.next_index
         self._fetch(SnapshotFetch(replica.id, leader.node, from_index))
 
-    def take(self, group_id: GroupId, part: SnapshotPart, written: Callable[[], None]) -> bool:
+    def accept_part(self, group_id: GroupId, part: SnapshotPart, written: Callable[[], None]) -> bool:
         """Verify and write one received part of a snapshot. Return True if the snapshot is complete or no longer
         needed.
 
@@ -79,8 +79,8 @@ class SnapshotInstaller:
         if isinstance(part, SnapshotEntries) and not self._has_room(group_id):
             return True  # the next fetch resumes here; the final parts are accepted, as they free space
         try:
-            snapshot = self._expecting(replica, part)
-            ops = snapshot.take(part)
+            snapshot = self._incoming_snapshot_for(replica, part)
+            ops = snapshot.accept_part(part)
         except CorruptEntry:
             self._discard(replica)
             raise
@@ -93,7 +93,7 @@ class SnapshotInstaller:
         self._owner.touch(group_id)
         return True
 
-    def ended(self, group_id: GroupId) -> None:
+    def on_transfer_ended(self, group_id: GroupId) -> None:
         """Record that the snapshot transfer for a Raft group has ended, so that another one may start."""
         self._fetching.discard(group_id)
 
@@ -110,7 +110,7 @@ class SnapshotInstaller:
             if group is not None and not group.node.wants_snapshot(self._snapshots[group_id].meta):
                 self._discard(group)
 
-    def dropped(self, group_id: GroupId) -> None:
+    def on_replica_dropped(self, group_id: GroupId) -> None:
         """Forget the snapshot of a replica that was removed with all its data."""
         self._snapshots.pop(group_id, None)
 
@@ -118,7 +118,7 @@ class SnapshotInstaller:
         if self._snapshots.pop(replica.id, None) is not None:
             self._owner.write(replica.set_installing(None))
 
-    def _expecting(self, replica: Replica, part: SnapshotPart) -> IncomingSnapshot[StateMachine]:
+    def _incoming_snapshot_for(self, replica: Replica, part: SnapshotPart) -> IncomingSnapshot[StateMachine]:
         incoming = self._snapshots.get(replica.id)
         if isinstance(part, SnapshotHead):
             if incoming is not None and incoming.continues(part):

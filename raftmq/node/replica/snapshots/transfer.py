@@ -81,7 +81,7 @@ class Transfers:
     """Durations of the completed transfers."""
 
     @contextmanager
-    def one(self) -> Iterator[None]:
+    def track_transfer(self) -> Iterator[None]:
         """Count and time one transfer."""
         self.begun += 1
         began = asyncio.get_running_loop().time()
@@ -93,7 +93,7 @@ class Transfers:
         self.done += 1
         self.seconds.add(asyncio.get_running_loop().time() - began)
 
-    def carried(self, part: SnapshotPart) -> None:
+    def count_part(self, part: SnapshotPart) -> None:
         match part:
             case SnapshotEntries(entries):
                 self.bytes += sum(entry.size for entry in entries)
@@ -138,7 +138,7 @@ async def state_parts(
     If the state cannot be read a second time either, the replica is reported as damaged. Otherwise a leader would go on
     failing to send it.
     """
-    parts = cut.ending(min(part_bytes, PART_BYTES))
+    parts = cut.state_parts(min(part_bytes, PART_BYTES))
     what = "the state machine's state"
     part: SnapshotState | SnapshotEnd | None = None
     while not isinstance(part, SnapshotEnd):
@@ -149,7 +149,7 @@ async def state_parts(
                 await reader.read(partial(_read_all_state, generation=cut.generation), cut.generation, what)
             except DataLoss as loss:
                 if replicas.group(replica.id) is replica and replica.row.generation == cut.generation:
-                    replicas.damage_found(replica, loss.message)
+                    replicas.on_damage_found(replica, loss.message)
             raise
         yield part
 
@@ -186,12 +186,12 @@ class SnapshotSender:
             raise Overloaded(f"this node is sending {AT_ONCE} snapshots already", retry_after_ms=1000)
         self._sending[is_metadata] += 1
         try:
-            with self.stats.one():
-                replica, cut = await self._cut(group_id, from_index)
-                with replica.compaction_state.held():
+            with self.stats.track_transfer():
+                replica, cut = await self._capture_with_retries(group_id, from_index)
+                with replica.compaction_state.pause():
                     async with aclosing(self._parts(replica, cut)) as parts:
                         async for part in parts:
-                            self.stats.carried(part)
+                            self.stats.count_part(part)
                             yield part
         finally:
             self._sending[is_metadata] -= 1
@@ -217,11 +217,11 @@ class SnapshotSender:
             async for ending in state:
                 yield ending
 
-    async def _cut(self, group_id: GroupId, from_index: LogIndex) -> tuple[Replica, OutgoingSnapshot]:
+    async def _capture_with_retries(self, group_id: GroupId, from_index: LogIndex) -> tuple[Replica, OutgoingSnapshot]:
         """Capture a snapshot of the local replica, trying up to ``CUT_TRIES`` times for a moment when all of its
         applied entries are on disk. Under load they often are not.
 
-        The compacted segment may have to be kept unchanged (``held``) from then on.
+        The compacted segment may have to be kept unchanged (``pause``) from then on.
         """
         failed: Replica | None = None
         for _ in range(CUT_TRIES):
@@ -232,7 +232,7 @@ class SnapshotSender:
                 cut = capture_snapshot(group, from_index)
             except StorageError as error:
                 if failed is group:  # the second time, as with any read
-                    self._replicas.damage_found(group, str(error))
+                    self._replicas.on_damage_found(group, str(error))
                     raise DataLoss(f"the log of Raft group {group_id} cannot be read on this node") from error
                 failed = group
                 cut = None
@@ -254,7 +254,7 @@ class SnapshotSender:
                         f"entry {index} of Raft group {group_id} was removed from the log during the snapshot transfer"
                     ) from None
                 if is_last:
-                    self._replicas.damage_found(replica, loss.message)
+                    self._replicas.on_damage_found(replica, loss.message)
                     raise
         raise AssertionError("unreachable: the last attempt must return or raise")
 
@@ -270,7 +270,7 @@ class SnapshotReceiver:
         self._turn = asyncio.Semaphore(AT_ONCE)
         self.stats = Transfers()
 
-    def ordered(self, order: SnapshotFetch) -> None:
+    def start_fetch(self, order: SnapshotFetch) -> None:
         """Start fetching a snapshot in the background."""
         self._tasks.spawn(self._receive(order))
 
@@ -279,29 +279,29 @@ class SnapshotReceiver:
         try:
             async with nullcontext() if order.group == CONTROLLER_GROUP else self._turn:
                 log.info("fetching snapshot")
-                with self.stats.one():
-                    await self._take_all(order)
+                with self.stats.track_transfer():
+                    await self._receive_all(order)
                 log.info("snapshot fetched")
         except (RaftmqError, ValueError) as error:
             log.warning("snapshot not fetched", error=str(error))
         finally:
-            self._replicas.installer.ended(order.group)
+            self._replicas.installer.on_transfer_ended(order.group)
 
-    async def _take_all(self, order: SnapshotFetch) -> None:
+    async def _receive_all(self, order: SnapshotFetch) -> None:
         async with aclosing(self._fetch(order.node, order.group, order.from_index)) as parts:
             async for part in parts:
-                self.stats.carried(part)
-                is_done = await self._take(order.group, part)
+                self.stats.count_part(part)
+                is_done = await self._install_part(order.group, part)
                 while not is_done and isinstance(part, SnapshotEnd):
-                    is_done = await self._take(order.group, part)
+                    is_done = await self._install_part(order.group, part)
                 if is_done:
                     return
         raise Unavailable("the stream ended before the snapshot was complete")
 
-    async def _take(self, group_id: GroupId, part: SnapshotPart) -> bool:
+    async def _install_part(self, group_id: GroupId, part: SnapshotPart) -> bool:
         """Pass a part to the installer and wait until it is written. Return whether no more parts are needed."""
         written: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        if self._replicas.installer.take(group_id, part, partial(_set_done, written)):
+        if self._replicas.installer.accept_part(group_id, part, partial(_set_done, written)):
             return True
         try:
             async with asyncio.timeout(WRITTEN_TIMEOUT_S):

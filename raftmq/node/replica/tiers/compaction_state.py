@@ -48,7 +48,7 @@ class CompactionState:
         self._holds = 0
         self._is_broken = False
 
-    def give_up(self) -> None:
+    def suspend(self) -> None:
         """Stop compacting this replica, until ``resume``."""
         self._is_broken = True
 
@@ -75,7 +75,7 @@ class CompactionState:
         return not self._unwritten
 
     @contextmanager
-    def held(self) -> Iterator[None]:
+    def pause(self) -> Iterator[None]:
         """Pause compaction for the duration of the block, so that the compacted segment and the start of the log do not
         change."""
         self._holds += 1
@@ -128,24 +128,24 @@ class CompactionState:
             self._unwritten += 1
         return made
 
-    def written(self) -> None:
+    def on_written(self) -> None:
         """Record that the compaction result returned by ``take`` is on disk."""
         self._unwritten -= 1
         assert self.segment is not None
         self.readable_before = self.segment.before
 
     @property
-    def lets_trim(self) -> bool:
+    def allows_trim(self) -> bool:
         """Whether retention may delete entries from the start of the log. It may not while the compacted segment is in
         use or still has records, which are older and must be deleted first.
         """
         return self.segment is None or not (self.segment.records or self._holds)
 
-    def trimmed(self, before: Offset, log_start: Offset) -> SegmentRow:
+    def on_trimmed(self, before: Offset, log_start: Offset) -> SegmentRow:
         """Record that retention has deleted the log entries before offset `before` while the compacted segment was
         empty, and return the segment's updated metadata.
         """
-        assert self.lets_trim
+        assert self.allows_trim
         assert self.segment is not None
         assert before <= log_start
         self.segment = replace(self.segment, before=max(self.segment.before, before), log_start=log_start)

@@ -32,7 +32,7 @@ from raftmq.v1 import types_pb2
 def read_segment(store: Store, generation: Generation) -> SegmentRow | None:
     """Return the stored summary of a replica's compacted segment, or None if it has no such segment. Raises
     StorageError."""
-    (row,) = store.held_values(generation, [ROW])
+    (row,) = store.compacted_values(generation, [ROW])
     try:
         return None if row is None else SegmentRow.decode(row)
     except CorruptSegment as error:
@@ -44,7 +44,7 @@ def read_segment(store: Store, generation: Generation) -> SegmentRow | None:
 class SegmentStore(Protocol):
     """The storage interface for reading compacted segments."""
 
-    def held(self, generation: Generation, begin: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]: ...
+    def scan_compacted(self, generation: Generation, begin: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]: ...
 
 
 def read_part(
@@ -55,7 +55,7 @@ def read_part(
     """
     records: list[tuple[Offset, bytes]] = []
     size = 0
-    for key, value in store.held(generation, record_key(offset), KEY):
+    for key, value in store.scan_compacted(generation, record_key(offset), KEY):
         size += len(value)
         if records and (size > max_bytes or len(records) == max_records):
             break
@@ -93,7 +93,7 @@ class IncomingSegment:
                     )
                 self._next = Offset(offset + 1)
                 kept, digest = decode_kept(value), hash_of_record(offset, value)
-                self._so_far = self._so_far.changed(kept.count, len(value), int.from_bytes(digest, "big"))
+                self._so_far = self._so_far.with_changes(kept.count, len(value), int.from_bytes(digest, "big"))
                 rows.append((record_key(offset), value))
                 if not isinstance(kept.content, WholeBatch):
                     record = parse_record(kept.content)

@@ -206,7 +206,7 @@ class ParityFiles:
             with suppress(OSError), self._lock, (self._database / name).open("rb") as file:
                 for at in range(0, names[name], log_records.BLOCK_BYTES):
                     block = read_fully(file.fileno(), at, log_records.BLOCK_BYTES)
-                    if (correct := log_records.corrected(block)) != block:
+                    if (correct := log_records.correct_block(block)) != block:
                         self._write(self._database / name, {at: correct})
         return self.repairs > before
 

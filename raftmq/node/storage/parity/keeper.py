@@ -42,7 +42,7 @@ class ParityKeeper:
         self._stopping.set()
         self._thread.join()
 
-    def turn(self) -> Iterator[int]:
+    def run_pass(self) -> Iterator[int]:
         """Do one second's work, a stripe in each step.
 
         Once the files have stopped growing, they are listed only in the logs' turns, or when one is added or removed.
@@ -80,7 +80,7 @@ class ParityKeeper:
         try:
             while not self._stopping.is_set():
                 used_s = time.thread_time()
-                for _ in self.turn():
+                for _ in self.run_pass():
                     if self._stopping.wait(REST_FACTOR * (time.thread_time() - used_s)):
                         return
                     used_s = time.thread_time()

@@ -23,7 +23,7 @@ _MASK_DELTA = 0xA282EAD8
 _POLYNOMIAL = 0x82F63B78
 
 
-def corrected(block: bytes) -> bytes:
+def correct_block(block: bytes) -> bytes:
     """Return `block` with its records corrected, up to the first one that has worse damage or is incomplete."""
     result = bytearray(block)
     at = 0

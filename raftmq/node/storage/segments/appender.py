@@ -20,7 +20,7 @@ _RECENT_SEGMENTS = 64
 """The size of a log is estimated from its newest segments. So many are enough to reach the largest file size."""
 
 
-class Step(StrEnum):
+class FileStep(StrEnum):
     """What was just done to the files. The simulator runs other threads and crashes the node between steps."""
 
     READ = "read"
@@ -58,7 +58,7 @@ class Appender:
 
     def append(
         self, generation: Generation, extended: OpenSegment | None, entries: Sequence[LogEntry]
-    ) -> Generator[Step, None, Segment]:
+    ) -> Generator[FileStep, None, Segment]:
         """Durably add `entries` to the file of `extended`, or to a new one, and return the segment with them.
 
         Raises StorageExhausted if a resource has run out, and StorageError if the database has failed.
@@ -79,13 +79,13 @@ class Appender:
         try:
             with store.files.append(name, before.length) as file:
                 file.write(append.parts)
-                yield Step.WRITTEN
+                yield FileStep.WRITTEN
                 is_syncing = True
                 file.sync()
-            yield Step.SYNCED
+            yield FileStep.SYNCED
             if extended is None:
                 store.files.sync_names()
-                yield Step.NAMED
+                yield FileStep.NAMED
         except BaseException as error:
             store.pending.may_have_orphans = True
             if not isinstance(error, OSError):

@@ -108,7 +108,7 @@ class Change(NamedTuple):
     removed: Segments
 
 
-def trimmed(segments: Segments, start: TrimPoint) -> Change:
+def trim_change(segments: Segments, start: TrimPoint) -> Change:
     """Remove the entries before `start`."""
     at = bisect_right(segments, start.index, key=_next_index)
     kept = segments[at:]
@@ -119,7 +119,7 @@ def trimmed(segments: Segments, start: TrimPoint) -> Change:
     return Change((first, *kept[1:]), (first,), removed)
 
 
-def truncated(segments: Segments, op: TruncateFrom) -> Change:
+def truncate_change(segments: Segments, op: TruncateFrom) -> Change:
     """Remove the entries from ``op.index`` on. A file that holds some of them is sealed, because the entries that
     replace them cannot follow them in the same file."""
     at = bisect_left(segments, op.index, key=_first_index)
@@ -163,7 +163,7 @@ class Catalog:
             return any(self._rows.state(generation, StateKind.APPLIED))
         return False
 
-    def unlisted(self, names: Iterable[str]) -> list[str]:
+    def unlisted_files(self, names: Iterable[str]) -> list[str]:
         """Return the segment files among `names` that no log holds. A log whose list is damaged keeps all its files."""
         numbers_by_generation: dict[Generation, set[int]] = {}
         for name in filter(None, map(_NAME.fullmatch, names)):

@@ -34,7 +34,7 @@ from raftmq.node.io_interfaces import (
     TrimPoint,
     WriteOp,
 )
-from raftmq.node.storage.segments.appender import Appender, Step
+from raftmq.node.storage.segments.appender import Appender, FileStep
 from raftmq.node.storage.segments.catalog import Segments, put_row
 from raftmq.node.storage.segments.writable_logs import WritableLogs
 
@@ -66,7 +66,7 @@ class DirectWriter:
         """The size of all entries that this process has written to files here, including the tails."""
         self._is_stalled = False
 
-    def write(self, ops: Sequence[WriteOp]) -> Generator[Step, None, None]:
+    def write(self, ops: Sequence[WriteOp]) -> Generator[FileStep, None, None]:
         """Write `ops`, which remove nothing. Raises the errors of ``Store.write``."""
         store = self._store
         extensions: dict[Generation, _Extension] = {}
@@ -86,7 +86,7 @@ class DirectWriter:
             self._is_stalled = False
             for generation, extension in extensions.items():
                 store.catalog.logs[generation] = extension.segments
-                store.database.tail_sizes.emptied(generation, CHECKPOINT_SHARE_BYTES)
+                store.database.tail_sizes.note_emptied(generation, CHECKPOINT_SHARE_BYTES)
                 store.pending.has_removed = True
                 self.written_bytes += extension.size
 
@@ -107,7 +107,7 @@ class DirectWriter:
         largest = heapq.nlargest(LOGS_MAX, sizes, key=sizes.__getitem__)
         return {log: appends[log] for log in largest if sizes[log] >= store.sizes.direct_bytes_min}
 
-    def _extend(self, generation: Generation, added: list[LogEntry]) -> Generator[Step, None, _Extension | None]:
+    def _extend(self, generation: Generation, added: list[LogEntry]) -> Generator[FileStep, None, _Extension | None]:
         """Durably write a log's tail and `added` to its files, or return None if the database should take them."""
         store = self._store
         appender = self._appender

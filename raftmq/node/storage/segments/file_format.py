@@ -65,7 +65,7 @@ def encode_append(
     blocks = list(earlier)
     parts = list[bytes]()
     position = length
-    for group in _grouped(entries, block_bytes):
+    for group in _split_into_blocks(entries, block_bytes):
         rows = b"".join([entry.row for entry in group])
         payloads = [entry.payload for entry in group]
         last = group[-1]
@@ -79,7 +79,7 @@ def encode_append(
     return Append(parts, len(blocks), crc)
 
 
-def _grouped(entries: Sequence[LogEntry], block_bytes: int) -> Iterator[Sequence[LogEntry]]:
+def _split_into_blocks(entries: Sequence[LogEntry], block_bytes: int) -> Iterator[Sequence[LogEntry]]:
     """Split `entries` into runs of at most `block_bytes`. A larger entry is a run of its own."""
     first = size = 0
     for at, entry in enumerate(entries):

@@ -10,7 +10,7 @@ from typing import Protocol, TypeVar
 from raftmq.common.ids import Generation, LogIndex, Offset
 from raftmq.core.records.log_entry import LogEntry
 from raftmq.node.io_interfaces import BatchRow, RowKind, StorageError, StoreReader
-from raftmq.node.storage.integrity_checks import checked
+from raftmq.node.storage.integrity_checks import verify_entries
 from raftmq.node.storage.segments.catalog import Catalog, Segments
 from raftmq.node.storage.segments.files import Files
 from raftmq.node.storage.segments.reader import SegmentReader
@@ -46,7 +46,7 @@ class SegmentedLogs:
             tail = self._tails.scan_headers(generation, max(first, _tail_start(segments)))
         if first >= _tail_start(segments):
             return tail
-        return checked(generation, first, chain(self.reader.headers(generation, segments, first), tail))
+        return verify_entries(generation, first, chain(self.reader.headers(generation, segments, first), tail))
 
     def read_entries(self, generation: Generation, first: LogIndex, last: LogIndex, max_bytes: int) -> list[LogEntry]:
         def read(segments: Segments) -> list[LogEntry]:
@@ -60,9 +60,9 @@ class SegmentedLogs:
                 with self._reading_tail(generation, segments):
                     more = self._tails.read_entries(generation, tail_start, last, left)
                 entries += more if more[0].size <= left else []
-            return list(checked(generation, first, entries))
+            return list(verify_entries(generation, first, entries))
 
-        return self._consistently(generation, read)
+        return self._read_consistently(generation, read)
 
     def read_batches(self, generation: Generation, offset: Offset, end: Offset, max_bytes: int) -> list[BatchRow]:
         def read(segments: Segments) -> list[BatchRow]:
@@ -77,7 +77,7 @@ class SegmentedLogs:
                 batches += more if more and _size(more[0]) <= left else []
             return batches
 
-        return self._consistently(generation, read)
+        return self._read_consistently(generation, read)
 
     def offset_at(self, generation: Generation, wall_ms: int) -> Offset | None:
         def read(segments: Segments) -> Offset | None:
@@ -87,9 +87,9 @@ class SegmentedLogs:
             with self._reading_tail(generation, segments):
                 return self._tails.offset_at(generation, wall_ms)
 
-        return self._consistently(generation, read)
+        return self._read_consistently(generation, read)
 
-    def _consistently(self, generation: Generation, read: Callable[[Segments], T]) -> T:
+    def _read_consistently(self, generation: Generation, read: Callable[[Segments], T]) -> T:
         self._tails.check()
         while True:
             segments = self.catalog.get(generation)
@@ -113,11 +113,11 @@ class SegmentedLogs:
     def state_values(self, generation: Generation, kind: RowKind, keys: Sequence[bytes]) -> list[bytes | None]:
         return self._tails.state_values(generation, kind, keys)
 
-    def held(self, generation: Generation, begin: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
-        return self._tails.held(generation, begin, end)
+    def scan_compacted(self, generation: Generation, begin: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
+        return self._tails.scan_compacted(generation, begin, end)
 
-    def held_values(self, generation: Generation, keys: Sequence[bytes]) -> list[bytes | None]:
-        return self._tails.held_values(generation, keys)
+    def compacted_values(self, generation: Generation, keys: Sequence[bytes]) -> list[bytes | None]:
+        return self._tails.compacted_values(generation, keys)
 
 
 def _tail_start(segments: Segments) -> LogIndex:

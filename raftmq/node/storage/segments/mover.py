@@ -33,7 +33,7 @@ from raftmq.core.metadata.feature_gates import CATALOG_TERMS, CLUSTER_VERSION, S
 from raftmq.core.records.log_entry import LogEntry
 from raftmq.node.io_interfaces import StorageError, StorageStalled, TrimPoint
 from raftmq.node.storage.resource_exhaustion import storage_error
-from raftmq.node.storage.segments.appender import Appender, OpenSegment, Step
+from raftmq.node.storage.segments.appender import Appender, FileStep, OpenSegment
 from raftmq.node.storage.segments.catalog import Segment, file_name, put_row
 from raftmq.node.storage.segments.store import SegmentedStore, tail_trim
 from raftmq.node.storage.segments.writable_logs import Move
@@ -71,7 +71,7 @@ class Mover:
         for row in self._database.replicas():
             self._remember(row.generation, self._sizes.move_bytes_min)
 
-    def move_tails(self) -> Generator[Step, None, None]:
+    def move_tails(self) -> Generator[FileStep, None, None]:
         """Move every tail that is long enough now.
 
         The log with the oldest entries goes first. Earlier releases mixed the records of all logs in files by their
@@ -91,7 +91,7 @@ class Mover:
         segments = self._store.catalog.logs.get(generation)
         return segments[-1].last_wall_ms if segments else 0
 
-    def move(self, generation: Generation) -> Generator[Step, None, bool]:
+    def move(self, generation: Generation) -> Generator[FileStep, None, bool]:
         """Move the oldest entries of one tail. Return whether more of them are left."""
         assert self._database.has_segments
         with self._store.write_lock:
@@ -106,13 +106,13 @@ class Mover:
             if not entries or (size < self._sizes.move_bytes_min and not is_partial):
                 left_bytes = size
                 return False
-            yield Step.READ
+            yield FileStep.READ
             segment = yield from self._appender.append(generation, extended, entries)
             if not self._list(generation, segment, entries, is_new=extended is None):
                 return False
             self.moved_bytes += size
             left_bytes = max(known_bytes - size, self._sizes.move_bytes_min) if is_partial else 0
-            yield Step.MOVED
+            yield FileStep.MOVED
             return is_partial
         finally:
             self._remember(generation, left_bytes)
@@ -170,7 +170,7 @@ class Mover:
             self._pending.has_removed = True
         return True
 
-    def remove_garbage(self) -> Generator[Step, None, None]:
+    def remove_garbage(self) -> Generator[FileStep, None, None]:
         """Remove the files that the catalog does not list."""
         pending = self._pending
         with self._store.write_lock:
@@ -186,14 +186,14 @@ class Mover:
                 with self._store.write_lock:
                     is_rewriting = pending.is_rewriting
                 if not is_rewriting:
-                    names = sorted({*names, *self._store.catalog.unlisted(file_names)})
+                    names = sorted({*names, *self._store.catalog.unlisted_files(file_names)})
             if names:
                 self._database.sync_log()
-                yield Step.UNLISTED
+                yield FileStep.UNLISTED
             for name in names:
                 self._files.remove(name)
                 self._store.reader.forget(name)
-                yield Step.REMOVED
+                yield FileStep.REMOVED
         except BaseException as error:
             pending.may_have_orphans = True
             if isinstance(error, OSError):

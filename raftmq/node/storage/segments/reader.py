@@ -33,7 +33,7 @@ _Reaches = Callable[[Segment | Block], bool]
 """Whether a segment or block ends late enough to matter to a read. Once true along a log, it stays true."""
 
 
-class _Opened(NamedTuple):
+class _OpenSegment(NamedTuple):
     length: int
     file: OpenFile
     blocks: list[Block]
@@ -43,7 +43,7 @@ class _Window:
     """Reads one segment file in ascending order. It reads `ahead` bytes at once, because a thread may wait milliseconds
     for the GIL after each system call. The methods raise SegmentDamaged or StorageExhausted."""
 
-    def __init__(self, generation: Generation, segment: Segment, opened: _Opened) -> None:
+    def __init__(self, generation: Generation, segment: Segment, opened: _OpenSegment) -> None:
         self.segment = segment
         self.ahead = 0
         self._generation = generation
@@ -56,7 +56,7 @@ class _Window:
         try:
             return verified_rows(block, self._read(block.position, block.rows_bytes))
         except (CorruptEntry, OSError) as error:
-            raise _unreadable(self._generation, self.segment, error) from error
+            raise _unreadable_error(self._generation, self.segment, error) from error
 
     def stored_entries(self, block: Block, first_index: int) -> Iterator[StoredEntry]:
         """Yield the entries of a block from `first_index` on, as far as they belong to the log."""
@@ -67,13 +67,13 @@ class _Window:
                     return
                 yield stored
         except (CorruptEntry, OSError) as error:
-            raise _unreadable(self._generation, self.segment, error) from error
+            raise _unreadable_error(self._generation, self.segment, error) from error
 
     def entry(self, stored: StoredEntry, *, has_payload: bool) -> LogEntry:
         try:
             return decode(stored.row, self._read(stored.payload_at, stored.payload_bytes) if has_payload else None)
         except (CorruptEntry, OSError) as error:
-            raise _unreadable(self._generation, self.segment, error) from error
+            raise _unreadable_error(self._generation, self.segment, error) from error
 
     def payload(self, position: int, size: int, crc: int) -> bytes:
         try:
@@ -81,7 +81,7 @@ class _Window:
             if len(payload) != size or crc32c(payload) != crc:
                 raise CorruptEntry("log entry payload checksum mismatch")
         except (CorruptEntry, OSError) as error:
-            raise _unreadable(self._generation, self.segment, error) from error
+            raise _unreadable_error(self._generation, self.segment, error) from error
         return payload
 
     def _read(self, position: int, size: int) -> bytes:
@@ -99,7 +99,7 @@ def _with_rows(size: int) -> int:
     return size + size // 32 + _LEAST_AHEAD_BYTES
 
 
-def _unreadable(generation: Generation, segment: Segment, error: Exception) -> SegmentDamaged | StorageExhausted:
+def _unreadable_error(generation: Generation, segment: Segment, error: Exception) -> SegmentDamaged | StorageExhausted:
     failure = storage_error(f"the segment file {file_name(generation, segment.number)} cannot be read", error)
     if isinstance(failure, StorageExhausted):
         return failure
@@ -126,10 +126,10 @@ class SegmentReader:
         self._files = files
         self._block_bytes = block_bytes
         self._lock = threading.Lock()
-        self._opened: OrderedDict[str, _Opened] = OrderedDict()
+        self._opened: OrderedDict[str, _OpenSegment] = OrderedDict()
         self._idle: set[str] = set()
         """The open files that no read has used since the last `close_idle`."""
-        self._opened_max = file_descriptors.for_segments(file_descriptors.limit())
+        self._opened_max = file_descriptors.segment_limit(file_descriptors.limit())
 
     def headers(self, generation: Generation, segments: Segments, first: int) -> Iterator[LogEntry]:
         """Yield the entries from index `first` on, without their payloads."""
@@ -205,7 +205,7 @@ class SegmentReader:
         try:
             return self._load(file_name(generation, segment.number), segment).blocks
         except (CorruptEntry, OSError) as error:
-            raise _unreadable(generation, segment, error) from error
+            raise _unreadable_error(generation, segment, error) from error
 
     def forget(self, name: str | None = None) -> None:
         """Close one file, or all. A removed file takes up space for as long as it is open."""
@@ -243,7 +243,7 @@ class SegmentReader:
             try:
                 opened = self._open(name, segment)
             except (CorruptEntry, OSError) as error:
-                raise _unreadable(generation, segment, error) from error
+                raise _unreadable_error(generation, segment, error) from error
             window = _Window(generation, segment, opened)
             for block in opened.blocks[bisect_left(opened.blocks, True, key=reaches) :]:
                 if block.next_index > segment.first_index and reaches(block):
@@ -251,7 +251,7 @@ class SegmentReader:
                 if block.next_index >= segment.next_index:
                     break
 
-    def _open(self, name: str, segment: Segment) -> _Opened:
+    def _open(self, name: str, segment: Segment) -> _OpenSegment:
         with self._lock:
             self._idle.discard(name)
             if (opened := self._opened.get(name)) is not None and opened.length == segment.length:
@@ -264,7 +264,9 @@ class SegmentReader:
                 self._opened.popitem(last=False)
         return opened
 
-    def _load(self, name: str, segment: Segment) -> _Opened:
+    def _load(self, name: str, segment: Segment) -> _OpenSegment:
         file = self._files.open(name)
         size = index_bytes(segment.blocks)
-        return _Opened(segment.length, file, decode_index(file.read(segment.length - size, size), segment.index_crc))
+        return _OpenSegment(
+            segment.length, file, decode_index(file.read(segment.length - size, size), segment.index_crc)
+        )

@@ -21,8 +21,8 @@ from raftmq.core.records.log_entry import CHAIN_LOST, LogEntry
 from raftmq.node.io_interfaces import Anchor, StorageError, TrimPoint
 from raftmq.node.storage.partial_bytes import PartialBytes, read_partially
 from raftmq.node.storage.resource_exhaustion import is_shortage, storage_error
-from raftmq.node.storage.segments.appender import Appender, Step
-from raftmq.node.storage.segments.catalog import Segment, delete_row, file_name, put_row, trimmed
+from raftmq.node.storage.segments.appender import Appender, FileStep
+from raftmq.node.storage.segments.catalog import Segment, delete_row, file_name, put_row, trim_change
 from raftmq.node.storage.segments.salvage import Remains, salvage
 from raftmq.node.storage.segments.store import SegmentedStore
 
@@ -59,7 +59,7 @@ class Rewriter:
         after = self._header(generation, segment.next_index)
         return salvage(generation, segment, self._read(name, segment.length), anchor, after)
 
-    def replace(self, remains: Remains) -> Generator[Step, None, list[Segment] | None]:
+    def replace(self, remains: Remains) -> Generator[FileStep, None, list[Segment] | None]:
         """Replace the file with the entries of `remains`, and return the segments of those that are still missing.
 
         Return None if the file was extended, truncated or removed since it was examined. Placeholders replace entries
@@ -80,7 +80,7 @@ class Rewriter:
                     whole.append(segment._replace(is_sealed=True))
                     self._expect_readable(generation, whole[-1])
                 else:
-                    kept.append(self._kept(remains, run, is_first=not kept))
+                    kept.append(self._segment_for_missing_run(remains, run, is_first=not kept))
             if _adds_placeholders(remains) and self._reads_differently(remains):
                 return None
             return kept if self._list(remains, tuple(sorted(whole + kept, key=attrgetter("first_index")))) else None
@@ -98,7 +98,7 @@ class Rewriter:
         name = file_name(remains.generation, remains.segment.number)
         return self._read(name, remains.segment.length).runs != remains.content.runs
 
-    def _kept(self, remains: Remains, missing: range, *, is_first: bool) -> Segment:
+    def _segment_for_missing_run(self, remains: Remains, missing: range, *, is_first: bool) -> Segment:
         """Return the segment that lists the damaged file for a run of missing entries."""
         old = remains.segment
         offsets = remains.offsets(missing)
@@ -133,7 +133,7 @@ class Rewriter:
             if at is None or segments[at]._replace(first_index=old.first_index, first_offset=old.first_offset) != old:
                 return False
             start = TrimPoint(LogIndex(segments[at].first_index), Offset(segments[at].first_offset), 0)
-            pieces = trimmed(pieces, start).kept
+            pieces = trim_change(pieces, start).kept
             store.database.write([delete_row(generation, old), *(put_row(generation, piece) for piece in pieces)])
             store.catalog.logs[generation] = (*segments[:at], *pieces, *segments[at + 1 :])
             store.pending.cancel_move(generation)

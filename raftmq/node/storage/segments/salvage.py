@@ -67,7 +67,7 @@ class Remains:
         runs = ((is_whole, list(run)) for is_whole, run in groupby(indexes, self.entries.__contains__))
         return [(is_whole, range(run[0], run[-1] + 1)) for is_whole, run in runs]
 
-    def missing(self) -> list[range]:
+    def missing_runs(self) -> list[range]:
         return [run for is_whole, run in self.runs() if not is_whole]
 
     def offsets(self, missing: range) -> range:
@@ -100,7 +100,7 @@ class Remains:
             after = self._after(index)
             if header is not None:
                 is_proved = header.row == copy.row
-            elif copy.is_placeholder or not self._fits(copy):
+            elif copy.is_placeholder or not self._is_plausible(copy):
                 is_proved = False
             elif index + 1 == self.segment.next_index and copy.chain == self.segment.last_chain:
                 is_proved = True
@@ -151,7 +151,7 @@ class Remains:
     def _after(self, index: int) -> LogEntry | None:
         return self.after if index + 1 == self.segment.next_index else self.headers.get(index + 1)
 
-    def _fits(self, entry: LogEntry) -> bool:
+    def _is_plausible(self, entry: LogEntry) -> bool:
         """Return whether nothing that is known contradicts `entry`."""
         segment = self.segment
         before = self._before(entry.index)
@@ -218,7 +218,7 @@ def _by_index(remains: Remains, blocks: Sequence[Block]) -> None:
                 unproved += [header.index for _, header in rows]
             _keep_block(remains, block, rows)
         first = block.next_index
-    if not all(remains._fits(remains.headers[index]) for index in unproved if index in remains.headers):
+    if not all(remains._is_plausible(remains.headers[index]) for index in unproved if index in remains.headers):
         remains._forget(unproved)  # A misdirected write has put the rows of another log here.
     remains.is_intact = is_intact and len(remains.entries) == segment.next_index - segment.first_index
 
@@ -276,7 +276,7 @@ def _without_index(remains: Remains) -> None:
     first = remains.headers.get(segment.first_index)
     final = remains.headers.get(segment.next_index - 1)
     is_joined = (first is not None and remains.before is not None) or (final is not None and remains.after is not None)
-    if not is_joined or not all(remains._fits(header) for header in (first, final) if header is not None):
+    if not is_joined or not all(remains._is_plausible(header) for header in (first, final) if header is not None):
         remains._forget(remains.headers)
 
 

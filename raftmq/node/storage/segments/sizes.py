@@ -28,7 +28,7 @@ class SegmentSizes:
     the space that removed entries keep."""
 
     @classmethod
-    def of(cls, checkpoint_bytes: int) -> SegmentSizes:
+    def for_checkpoint_size(cls, checkpoint_bytes: int) -> SegmentSizes:
         """Return the sizes for a node that moves its tails after writing so much. Below a few MB, they shrink."""
         usual = cls()
         return cls(

@@ -21,7 +21,15 @@ from raftmq.node.io_interfaces import (
     TruncateFrom,
     WriteOp,
 )
-from raftmq.node.storage.segments.catalog import Change, Segments, delete_row, file_name, put_row, trimmed, truncated
+from raftmq.node.storage.segments.catalog import (
+    Change,
+    Segments,
+    delete_row,
+    file_name,
+    put_row,
+    trim_change,
+    truncate_change,
+)
 from raftmq.node.storage.segments.direct_writes import DirectWriter
 from raftmq.node.storage.segments.files import Files
 from raftmq.node.storage.segments.sizes import SegmentSizes
@@ -98,9 +106,9 @@ class SegmentedStore(WritableLogs):
     def settle(self) -> None:
         self.database.settle()
 
-    def suspect_all(self, term: Term, boot_count: BootCount, ops: Sequence[PutNode]) -> None:
+    def mark_all_suspect(self, term: Term, boot_count: BootCount, ops: Sequence[PutNode]) -> None:
         with self.write_lock:
-            self.database.suspect_all(term, boot_count, ops)
+            self.database.mark_all_suspect(term, boot_count, ops)
 
     def close(self) -> None:
         self.reader.forget()
@@ -133,10 +141,10 @@ class _Batch:
                 segments = self._segments(generation)
                 if not segments or end.index > segments[-1].next_index:
                     self.ops.append(tail_trim(generation, segments, begin, end))
-                self._change(generation, trimmed(segments, end))
+                self._change(generation, trim_change(segments, end))
                 return
             case TruncateFrom(generation):
-                self._change(generation, truncated(self._segments(generation), op))
+                self._change(generation, truncate_change(self._segments(generation), op))
             case DropReplica(_, generation):
                 try:
                     self.garbage += [file_name(generation, segment.number) for segment in self._segments(generation)]

@@ -20,13 +20,13 @@ class TailSizes:
         self.checkpoint_due = threading.Event()
         """This is set when `written_bytes` has reached `checkpoint_at`."""
 
-    def appended(self, generation: Generation, size: int) -> None:
+    def note_appended(self, generation: Generation, size: int) -> None:
         self.of[generation] = self.of.get(generation, 0) + size
         self.written_bytes += size
         if self.written_bytes >= self.checkpoint_at:
             self.checkpoint_due.set()
 
-    def emptied(self, generation: Generation, size: int) -> None:
+    def note_emptied(self, generation: Generation, size: int) -> None:
         """Note that a direct write has taken a log's tail, and count `size` bytes towards the next checkpoint."""
-        self.appended(generation, size)
+        self.note_appended(generation, size)
         del self.of[generation]

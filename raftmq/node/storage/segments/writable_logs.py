@@ -56,7 +56,7 @@ class Move:
 
 
 @dataclass(slots=True)
-class Pending:
+class PendingMoves:
     """What the writes have left for the mover to do. It is guarded by the store's `write_lock`."""
 
     starts: dict[Generation, LogIndex] = field(default_factory=dict)
@@ -84,7 +84,7 @@ class WritableLogs(SegmentedLogs):
         super().__init__(database, files, sizes)
         self.database = database
         self.files = files
-        self.pending = Pending()
+        self.pending = PendingMoves()
         self.catalogs_terms = False
         """Whether new rows of the catalog have terms, which releases before cluster version 16 cannot read."""
         self.file_numbers = count(database.identity.boot_count << 32)

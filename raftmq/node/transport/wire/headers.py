@@ -69,7 +69,7 @@ def is_http_error(headers: Headers) -> bool:
     return status != "200" and not status.startswith("1")
 
 
-def status_in(headers: Headers) -> WireStatus:
+def parse_status(headers: Headers) -> WireStatus:
     """Return the status in the last header block of a response. This never raises; unreadable trailers are left out."""
     if headers == _OK_HEADERS:
         return _OK_STATUS
@@ -97,18 +97,18 @@ class Unpacker:
 
     def __init__(self) -> None:
         self._decoder = hpack.Decoder(HEADERS_BYTES_MAX)
-        self._known: dict[bytes, Headers] = {}
+        self._header_cache: dict[bytes, Headers] = {}
 
     def unpack(self, block: bytes) -> Headers:
         """Decode a header block. Raises hpack.HPACKError."""
-        if (cached_headers := self._known.get(block)) is not None:
+        if (cached_headers := self._header_cache.get(block)) is not None:
             return cached_headers
         table = self._decoder.header_table
         before = table.maxsize, bool(table.dynamic_entries)
         pairs = self._decoder.decode(block, raw=True)
         headers = {str(name, "latin-1"): str(value, "latin-1") for name, value in pairs}
-        if before != (table.maxsize, False) or table.dynamic_entries or len(self._known) >= _KNOWN_MAX:
-            self._known.clear()
+        if before != (table.maxsize, False) or table.dynamic_entries or len(self._header_cache) >= _KNOWN_MAX:
+            self._header_cache.clear()
         else:
-            self._known[block] = headers
+            self._header_cache[block] = headers
         return headers

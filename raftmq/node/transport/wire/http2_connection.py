@@ -117,7 +117,7 @@ def window_update(call: int, credit: int) -> bytes:
     return HEAD.pack(4 << 8 | WINDOW_UPDATE, 0, call) + credit.to_bytes(4)
 
 
-class Stream(Protocol):
+class Http2Stream(Protocol):
     """What a connection needs from a call, which occupies one HTTP/2 stream."""
 
     window: int
@@ -136,7 +136,7 @@ class Stream(Protocol):
     def fail(self, reason: str, *, is_refused: bool = False) -> None: ...
 
 
-class Connection(asyncio.Protocol):
+class Http2Connection(asyncio.Protocol):
     """The base class of HTTP/2 connections. Subclasses define how calls start. ``ended`` resolves to the reason once
     the socket is closed."""
 
@@ -147,8 +147,8 @@ class Connection(asyncio.Protocol):
         """Why the connection has ended, or empty while it is open."""
         self.names: tuple[str, ...] | None = None
         """The DNS names in the peer's certificate, or None for plain text."""
-        self.calls: dict[int, Stream] = {}
-        self.waiting: dict[int, Stream] = {}
+        self.calls: dict[int, Http2Stream] = {}
+        self.waiting: dict[int, Http2Stream] = {}
         """Calls with data that flow control has blocked, in round-robin order."""
         self.newest_call = 0
         self.is_paused = False
@@ -242,20 +242,20 @@ class Connection(asyncio.Protocol):
 
     def use_keepalive(self, send: Callable[[], None]) -> None:
         """Replace HTTP/2 PINGs with application-level keepalives, which `send` sends. Only a call of
-        ``keepalive_acked`` then counts as an answer.
+        ``on_keepalive_ack`` then counts as an answer.
 
         A PING reaches only the next hop (RFC 9113, 6.7), so behind an HTTP/2 proxy it says nothing about the node.
         """
         self._send_keepalive = send
         self._misses = 0  # The answer to a PING that is in flight would no longer count.
 
-    def keepalive_acked(self) -> None:
+    def on_keepalive_ack(self) -> None:
         self._misses = 0
 
     def _await_turn(self) -> None:
-        self._timer = self.loop.call_later(until_turn_s(self._pings.every_s), self._take_turn)
+        self._timer = self.loop.call_later(until_turn_s(self._pings.every_s), self._on_ping_timer)
 
-    def _take_turn(self) -> None:
+    def _on_ping_timer(self) -> None:
         if self._misses >= self._pings.misses and self._misses >= int(self._pings.misses * self._pings.slack()):
             self.has_timed_out = True
             self.close(f"a ping was not answered within {self._misses * self._pings.every_s:g} s")

@@ -14,7 +14,7 @@ from raftmq.node.net.interceptor import CallCounts, status_of
 from raftmq.node.transport.wire import headers
 from raftmq.node.transport.wire.grpc_call import CREDIT_BYTES, Call
 from raftmq.node.transport.wire.headers import Headers
-from raftmq.node.transport.wire.http2_connection import CALLS_MAX, REFUSED_STREAM, Connection, Pings, Violation
+from raftmq.node.transport.wire.http2_connection import CALLS_MAX, REFUSED_STREAM, Http2Connection, Pings, Violation
 
 ARRIVAL_S = 10.0
 """Timeout for a connection's handshake, and for the first message of a call. For a large message it is renewed as long
@@ -25,7 +25,7 @@ PINGS = Pings(every_s=10.0, misses=2)
 Spawn = Callable[[Coroutine[Any, Any, None]], asyncio.Task[None]]
 
 
-class InboundConnection(Connection):
+class InboundConnection(Http2Connection):
     """An accepted connection. `begin` creates the `InboundCall` for the stream id and method of each new call."""
 
     def __init__(self, address: str, begin: Callable[[InboundConnection, int, str], None]) -> None:
@@ -63,7 +63,7 @@ class InboundCall(Call):
         self._has_begun = False
         self._arrival = connection.loop.call_later(ARRIVAL_S, self._check_arrival, 0)
 
-    def arrived(self) -> None:
+    def cancel_arrival_timeout(self) -> None:
         """Cancel the arrival timeout, because the first message has arrived or is not needed."""
         self._arrival.cancel()
 
@@ -82,7 +82,7 @@ class InboundCall(Call):
         self.finish(error)
 
     def on_failure(self, reason: str) -> None:
-        self.arrived()
+        self.cancel_arrival_timeout()
 
     def begin(self, metadata: bytes = b"") -> None:
         """Send the response headers, unless they were already sent."""
@@ -96,7 +96,7 @@ class InboundCall(Call):
 
     def finish(self, error: Exception | None = None) -> None:
         """End the call with a status. For a bug, the peer gets only an error id that refers to the log."""
-        self.arrived()
+        self.cancel_arrival_timeout()
         if not self.is_open:
             return
         if error is None:
@@ -131,7 +131,7 @@ class Request(InboundCall):
 
     def on_message(self, message: bytes) -> None:
         if self._task is None:
-            self.arrived()
+            self.cancel_arrival_timeout()
             self._task = self._spawn(self._serve(message))
 
     def on_end(self, trailers: Headers) -> None:
@@ -146,7 +146,7 @@ class Request(InboundCall):
             self._task.cancel()
 
     def on_failure(self, reason: str) -> None:
-        self.arrived()
+        self.cancel_arrival_timeout()
         if self._task is not None:
             self._task.cancel()
 
@@ -157,13 +157,13 @@ class Request(InboundCall):
         if self._has_left is not None:
             self._has_left.set()
 
-    async def answer_in_turn(self, message: bytes) -> None:
+    async def answer_and_drain(self, message: bytes) -> None:
         """Send a response and wait until it has been written."""
         self.answer(message)
         if not self.has_room:
-            await self._until_written()
+            await self._wait_until_written()
 
-    async def _until_written(self) -> None:
+    async def _wait_until_written(self) -> None:
         self._has_left = asyncio.Event()
         await self._has_left.wait()
 
@@ -189,4 +189,4 @@ class Request(InboundCall):
                 self.send_unary(headers.RESPONSE, answer, headers.OK)
                 if self.is_open:  # The response's memory is reserved for as long as this task lasts.
                     del response, answer
-                    await self._until_written()
+                    await self._wait_until_written()

@@ -20,7 +20,7 @@ from hyperframe.frame import GoAwayFrame
 
 from raftmq.common.tls.node_credentials import Security
 from raftmq.node.background_tasks import BackgroundTasks, log_bug
-from raftmq.node.net.tcp import ACCEPT_PAUSE_S, listening_sockets, readable
+from raftmq.node.net.tcp import ACCEPT_PAUSE_S, listening_sockets, wait_readable
 from raftmq.node.transport.wire import inbound
 from raftmq.node.transport.wire.inbound import InboundConnection
 
@@ -71,7 +71,7 @@ class Port:
 
     async def _accept(self, listener: socket.socket) -> None:
         while True:
-            await readable(listener)
+            await wait_readable(listener)
             try:
                 arrival, (host, port, *_) = listener.accept()
             except (BlockingIOError, ConnectionError):
@@ -83,7 +83,7 @@ class Port:
             if self._sockets >= self._connections_max:
                 # Send something first: a silently closed connection counts as proof that this process is dead.
                 _reject_connection(
-                    arrival, GoAwayFrame(0).serialize() if self._security.answering() is None else _TLS_ALERT
+                    arrival, GoAwayFrame(0).serialize() if self._security.inbound_context() is None else _TLS_ALERT
                 )
                 continue
             self._sockets += 1
@@ -94,7 +94,7 @@ class Port:
         try:
             with suppress(OSError):  # includes TimeoutError and TLS errors
                 async with asyncio.timeout(inbound.ARRIVAL_S):
-                    await self._hand_over(arrival, connection)
+                    await self._attach_socket(arrival, connection)
                 await asyncio.wait((connection.ended,), timeout=inbound.ARRIVAL_S)
                 if connection.is_ready:
                     await asyncio.wait((connection.ended,))
@@ -102,14 +102,14 @@ class Port:
             self._sockets -= 1
             connection.close("this side has closed the connection")
 
-    async def _hand_over(self, arrival: socket.socket, connection: InboundConnection) -> None:
+    async def _attach_socket(self, arrival: socket.socket, connection: InboundConnection) -> None:
         """Attach an accepted socket to `connection`, with TLS or in plain text according to its first byte. If the
         socket fails or its plain text is not allowed, close it and raise OSError.
         """
         try:
             arrival.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            if (context := self._security.answering()) is not None:
-                await readable(arrival)
+            if (context := self._security.inbound_context()) is not None:
+                await wait_readable(arrival)
                 if arrival.recv(1, socket.MSG_PEEK) != _TLS_HANDSHAKE:
                     if not self._security.accepts_both:
                         raise ConnectionError("the peer connected in plain text, but this node requires TLS")

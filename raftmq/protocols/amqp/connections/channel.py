@@ -60,14 +60,14 @@ class Channel(BaseChannel):
     def on_frame(self, kind: int, payload: bytes) -> None:
         if self.busy is not None:
             self._backlog.append((kind, payload))
-            self.connection.hold(len(payload) + FRAME_BYTES)
+            self.connection.add_unprocessed(len(payload) + FRAME_BYTES)
         elif (waiting := self._try(kind, payload)) is not None:
             self.busy = self.connection.spawn(self._wait(waiting))
 
     def _try(self, kind: int, payload: bytes) -> Waiting:
         try:
             if not self.is_open:
-                self._while_closing(kind, payload)
+                self._handle_while_closing(kind, payload)
                 return None
             if kind == BODY:
                 return self.publisher.on_body(payload)
@@ -75,7 +75,7 @@ class Channel(BaseChannel):
                 return self.publisher.on_header(payload)
             return self._on_method(payload)
         except Exception as error:  # noqa: BLE001  a bug closes at most this connection
-            self._failed(error)
+            self._on_error(error)
             return None
 
     def _on_method(self, payload: bytes) -> Waiting:
@@ -90,14 +90,14 @@ class Channel(BaseChannel):
         if code == _ACK and len(payload) == _ACK_BYTES and not payload[-1]:
             self.subscriber.acknowledge(int.from_bytes(payload[4:-1], "big"))
             return None
-        self.subscriber.pass_on()
+        self.subscriber.flush_acks()
         name, request = methods.decode(payload)
         if (handler := self._HANDLERS.get(name)) is None:
             raise AmqpError(Code.COMMAND_INVALID, f"{name} is not a method that a client may send on a channel")
         waiting = handler(self, request)
-        return waiting and _in_time(waiting)
+        return waiting and _await_with_timeout(waiting)
 
-    def _while_closing(self, kind: int, payload: bytes) -> None:
+    def _handle_while_closing(self, kind: int, payload: bytes) -> None:
         if kind == METHOD and payload[:4] == _CLOSE:  # both sides closed at the same time
             self.connection.write(methods.frame(METHOD, self.number, methods.encode("channel.close_ok")))
         elif kind == METHOD and payload[:4] == _CLOSE_OK:
@@ -109,28 +109,28 @@ class Channel(BaseChannel):
                 try:
                     await waiting
                 except Exception as error:  # noqa: BLE001  as above
-                    self._failed(error)
+                    self._on_error(error)
                 waiting = None
                 self._send_notices()
                 while self._backlog and waiting is None and self.connection.has(self):
                     kind, payload = self._backlog.popleft()
-                    self.connection.hold(-len(payload) - FRAME_BYTES)
+                    self.connection.add_unprocessed(-len(payload) - FRAME_BYTES)
                     waiting = self._try(kind, payload) or (pause() if must_pause() else None)
         finally:
             self.busy = None
             backlog = self._backlog
             self._backlog = deque()
-            self.connection.hold(-sum(len(payload) + FRAME_BYTES for _, payload in backlog))
+            self.connection.add_unprocessed(-sum(len(payload) + FRAME_BYTES for _, payload in backlog))
         for kind, payload in backlog:  # these belong to the next channel with this number
             self.connection.on_frame(kind, self.number, payload)
 
-    def _failed(self, error: Exception) -> None:
+    def _on_error(self, error: Exception) -> None:
         if isinstance(error, RaftmqError):
             error = to_amqp_error(error)
         if isinstance(error, AmqpError):
             self.close_with(error, self._code)
         else:
-            self.connection.failed(error)
+            self.connection.close_after_bug(error)
 
     def close_with(self, error: AmqpError, method: bytes = b"") -> None:
         if error.closes_connection:
@@ -259,7 +259,7 @@ class Channel(BaseChannel):
 
     def _queue_name(self, given: str) -> str:
         """Resolve the queue name in a request. An empty name means the queue that this channel declared last."""
-        name = _stripped(given) or self._last_queue
+        name = _strip_line_breaks(given) or self._last_queue
         if not name:
             raise AmqpError(Code.NOT_FOUND, "no previously declared queue")
         return name
@@ -267,7 +267,7 @@ class Channel(BaseChannel):
     async def _queue_declare(self, request: request_types.QueueDeclare) -> None:
         queues = self.connection.node.queues
         vhost = self._session.vhost
-        name = _stripped(request.name)
+        name = _strip_line_breaks(request.name)
         if name.startswith(REPLIES):  # a responder checks whether the requester is still there
             if name != REPLIES and await queues.find(vhost.broker_name(name)) is None:
                 raise not_found("queue", name, vhost)
@@ -279,7 +279,7 @@ class Channel(BaseChannel):
         else:
             if self.connection.context.cluster.image.cluster_version < feature_gates.CONSUMER_TIMEOUTS:
                 request.arguments.pop(declarations.CONSUMER_TIMEOUT, None)
-            wanted = declarations.declared_queue(
+            wanted = declarations.parse_queue_declaration(
                 name, request.durable, request.exclusive, request.auto_delete, request.arguments, vhost
             )
             if wanted.dead_letters_overflow:
@@ -292,7 +292,7 @@ class Channel(BaseChannel):
                 )
             queue = await self._topology.declare_queue(self._session, wanted)
             if isinstance(queue, MemoryQueue) and queue.owner is self._session:
-                self.connection.own(queue)
+                self.connection.add_exclusive_queue(queue)
         name = self._last_queue = name or queue.declared.name
         if not request.no_wait or "x-expires" in queue.declared.arguments:
             await self.subscriber.wait_for_dead_letters(queue)
@@ -312,7 +312,7 @@ class Channel(BaseChannel):
     ) -> Awaitable[None]:
         if not request.name and not request.key:
             request.key = self._last_queue
-        request.name, request.source = self._queue_name(request.name), _stripped(request.source)
+        request.name, request.source = self._queue_name(request.name), _strip_line_breaks(request.source)
         return self._topology.bind(self._session, request, to_queue=True, is_bound=is_bound)
 
     async def _queue_purge(self, request: request_types.QueuePurge) -> None:
@@ -329,11 +329,11 @@ class Channel(BaseChannel):
     # -- exchanges ---------------------------------------------------------------------------------------------------
 
     async def _exchange_declare(self, request: request_types.ExchangeDeclare) -> None:
-        name = _stripped(request.name)
+        name = _strip_line_breaks(request.name)
         if request.passive:
             await self._topology.require_exchange(self._session, name)
         else:
-            wanted = declarations.declared_exchange(
+            wanted = declarations.parse_exchange_declaration(
                 name,
                 request.type,
                 request.durable,
@@ -346,16 +346,18 @@ class Channel(BaseChannel):
         self.reply(request, "exchange.declare_ok")
 
     async def _exchange_delete(self, request: request_types.ExchangeDelete) -> None:
-        await self._topology.delete_exchange(self._session, _stripped(request.name), if_unused=request.if_unused)
+        await self._topology.delete_exchange(
+            self._session, _strip_line_breaks(request.name), if_unused=request.if_unused
+        )
         self.reply(request, "exchange.delete_ok")
 
     async def _exchange_bind(self, request: request_types.ExchangeBind) -> None:
-        request.name, request.source = _stripped(request.name), _stripped(request.source)
+        request.name, request.source = _strip_line_breaks(request.name), _strip_line_breaks(request.source)
         await self._topology.bind(self._session, request, to_queue=False, is_bound=True)
         self.reply(request, "exchange.bind_ok")
 
     async def _exchange_unbind(self, request: request_types.ExchangeUnbind) -> None:
-        request.name, request.source = _stripped(request.name), _stripped(request.source)
+        request.name, request.source = _strip_line_breaks(request.name), _strip_line_breaks(request.source)
         await self._topology.bind(self._session, request, to_queue=False, is_bound=False)
         self.reply(request, "exchange.unbind_ok")
 
@@ -396,12 +398,12 @@ def closing_fields(error: AmqpError, method: bytes) -> dict[str, Any]:
     return {"code": error.code, "text": str(error), "class_id": class_id, "method_id": method_id}
 
 
-def _stripped(name: str) -> str:
+def _strip_line_breaks(name: str) -> str:
     """Remove line breaks from a name, as RabbitMQ does."""
     return _LINE_ENDS.sub("", name)
 
 
-async def _in_time(waiting: Awaitable[None]) -> None:
+async def _await_with_timeout(waiting: Awaitable[None]) -> None:
     try:
         async with asyncio.timeout(METHOD_S):
             await waiting

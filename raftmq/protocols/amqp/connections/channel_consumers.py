@@ -60,7 +60,7 @@ class Consumer:
         self.is_started = False
         """Whether ``basic.consume-ok`` has been sent."""
         self.unsettled = 0
-        self.head = _DELIVER + field_tables.short(request.tag)
+        self.head = _DELIVER + field_tables.encode_short_string(request.tag)
         """The first bytes of each of its ``basic.deliver`` methods."""
         self.timeout_ms: int = request.arguments.get(CONSUMER_TIMEOUT, 0)
         self.prefetch = subscriber.prefetch
@@ -82,8 +82,8 @@ class Consumer:
     def deliver(self, messages: Sequence[Message]) -> None:
         self._subscriber.deliver(self.queue, self, messages, no_ack=self.no_ack)
 
-    def cancelled(self) -> None:
-        self._subscriber.cancelled(self)
+    def on_queue_deleted(self) -> None:
+        self._subscriber.notify_cancelled(self)
 
 
 class ChannelSubscriber:
@@ -114,7 +114,9 @@ class ChannelSubscriber:
         self._acknowledged: list[Unacknowledged] = []
         self._timer = AcknowledgementTimer(
             channel.connection.flow,
-            lambda: ((at, self._timeout_ms(queue, consumer)) for queue, consumer, _, at in self.unacknowledged()),
+            lambda: (
+                (at, self._timeout_ms(queue, consumer)) for queue, consumer, _, at in self.unacknowledged_messages()
+            ),
             channel.close_with,
         )
         self._tag = 0
@@ -142,7 +144,9 @@ class ChannelSubscriber:
         if len(self.consumers) >= CONSUMERS_MAX:
             raise AmqpError(Code.NOT_ALLOWED, f"a channel can have at most {CONSUMERS_MAX} consumers")
         has_offset = stream_arguments.OFFSET in request.arguments
-        queue = None if request.name == REPLIES else await self._readable(request.name, only_stream=has_offset)
+        queue = (
+            None if request.name == REPLIES else await self._find_readable_queue(request.name, only_stream=has_offset)
+        )
         priority = consumer_priority(request.arguments, request.name, self._vhost)
         queues = self._node.queues
         start_reader = await self._stream_start(queue, request) if isinstance(queue, Stream) else None
@@ -166,9 +170,9 @@ class ChannelSubscriber:
         if start_reader is not None:
             start_reader(consumer)
         queue.consumers.resume(consumer)
-        queue.feed()
+        queue.deliver_ready()
 
-    async def _readable(self, name: str, *, only_stream: bool = False) -> Queue:
+    async def _find_readable_queue(self, name: str, *, only_stream: bool = False) -> Queue:
         permission = permissions.to_read(self._vhost.broker_name(name))
         return await self._node.topology.queue(self.connection.session, name, permission, only_stream=only_stream)
 
@@ -178,7 +182,7 @@ class ChannelSubscriber:
         """
         name = resource_name("stream", request.name, self._vhost)
         now_ms = self._node.context.view.local_partitions.wall_ms()
-        subscription = stream_arguments.subscription_of(request.arguments, name, now_ms)
+        subscription = stream_arguments.parse_subscription(request.arguments, name, now_ms)
         if not self.prefetch:
             raise precondition_failed(f"consumer prefetch count is not set for {name}")
         if request.no_ack:
@@ -201,7 +205,7 @@ class ChannelSubscriber:
     async def cancel(self, request: request_types.BasicCancel) -> None:
         if (consumer := self.consumers.get(request.tag)) is not None:
             self._remove(consumer)
-            consumer.queue.feed()  # another consumer may now be the active one
+            consumer.queue.deliver_ready()  # another consumer may now be the active one
             if not consumer.queue.declared.exclusive:
                 await self._node.gossip.sync()
         self._channel.reply(request, "basic.cancel_ok", tag=request.tag)
@@ -213,7 +217,7 @@ class ChannelSubscriber:
         self.touched.add(consumer.queue)
         consumer.queue.remove(consumer)
 
-    def cancelled(self, consumer: Consumer) -> None:
+    def notify_cancelled(self, consumer: Consumer) -> None:
         """Notify the client that the consumer's queue is gone.
 
         The notification follows the reply to the method that caused it, which amqplib relies on.
@@ -236,7 +240,7 @@ class ChannelSubscriber:
     # -- messages ----------------------------------------------------------------------------------------------------
 
     async def get(self, request: request_types.BasicGet) -> None:
-        queue = await self._readable(request.name)
+        queue = await self._find_readable_queue(request.name)
         await self.wait_for_dead_letters(queue)
         if self._node.context.calls.quotas.active:
             await self.connection.session.wait_for_quota()
@@ -261,18 +265,18 @@ class ChannelSubscriber:
         number = self._channel.number
         frame_bytes = self.connection.frame_bytes
         pack = _TAG.pack
-        content = methods.content
+        content = methods.content_frames
         waiting = self._unacknowledged
-        too_late = self._too_late
+        too_late = self._close_after_late_ack
         tag = self._tag
         frames = []
         now = self.connection.activity.now()
         for message in messages:
             tag += 1
-            envelope = x_death.for_client(message.envelope)
+            envelope = x_death.without_death_marker(message.envelope)
             deliveries = message.deliveries
             if deliveries and queue.declared.arguments.get("x-queue-type") == "quorum":
-                envelope = envelope.changed(headers={"x-delivery-count": deliveries})
+                envelope = envelope.with_changes(headers={"x-delivery-count": deliveries})
             method = b"".join((head, pack(tag, deliveries > 0), envelope.route, tail))
             frames.append(content(number, method, envelope.written, message.body, frame_bytes))
             if not no_ack:
@@ -302,7 +306,7 @@ class ChannelSubscriber:
             or self._node.context.consumer_timeout_ms
         )
 
-    def unacknowledged(self) -> Iterator[Unacknowledged]:
+    def unacknowledged_messages(self) -> Iterator[Unacknowledged]:
         """Yield the delivered messages, oldest first, and then those whose acknowledgement or rejection waits for
         ``tx.commit``.
         """
@@ -323,10 +327,10 @@ class ChannelSubscriber:
             self.settle(Settlement.ACK, tag, multiple=False)
             return
         if not self._acknowledged:
-            asyncio.get_running_loop().call_soon(self.pass_on)
+            asyncio.get_running_loop().call_soon(self.flush_acks)
         self._acknowledged.append(delivery)
 
-    def pass_on(self) -> None:
+    def flush_acks(self) -> None:
         """Send the buffered acknowledgements to their queues. Call this before handling any other kind of frame."""
         if self._acknowledged:
             acknowledged = self._acknowledged
@@ -363,7 +367,7 @@ class ChannelSubscriber:
                 self._dead_lettering.add(queue)
             queue.settle(settlement, messages)
 
-    def _too_late(self) -> None:
+    def _close_after_late_ack(self) -> None:
         """Close the connection because an acknowledgement arrived after the message's lease (visibility timeout) had
         expired.
 
@@ -388,10 +392,12 @@ class ChannelSubscriber:
         """
         consumer.queue.consumers.resume(consumer)
         if not self._to_feed:
-            asyncio.get_running_loop().call_soon(self.connection.flow.call, self._feed, WorkClass.RELEASING)
+            asyncio.get_running_loop().call_soon(
+                self.connection.flow.call, self._deliver_from_queues, WorkClass.RELEASING
+            )
         self._to_feed[consumer.queue] = None
 
-    def _feed(self) -> None:
+    def _deliver_from_queues(self) -> None:
         """Deliver messages from the queues whose consumers have free prefetch capacity again. The queues take turns
         going first, because one queue may use up the channel's whole prefetch limit.
         """
@@ -399,7 +405,7 @@ class ChannelSubscriber:
         self._to_feed = {}
         self._turn = (self._turn + 1) % len(queues)
         for queue in queues[self._turn :] + queues[: self._turn]:
-            queue.feed()
+            queue.deliver_ready()
 
     async def wait_for_dead_letters(self, wanted: Queue) -> None:
         """Wait until the messages that this channel rejected have been dead-lettered.
@@ -441,11 +447,11 @@ class ChannelSubscriber:
 
     def end(self) -> None:
         self._timer.cancel()
-        self.pass_on()
+        self.flush_acks()
         queues = dict.fromkeys(consumer.queue for consumer in self.consumers.values())
         while self.consumers:
             self._remove(next(reversed(self.consumers.values())))
         self.roll_back()
         self.requeue_all()
         for queue in queues:
-            queue.feed()
+            queue.deliver_ready()

@@ -17,14 +17,14 @@ from raftmq.protocols.amqp.queue_registry import REPLIES
 from raftmq.protocols.amqp.queues import x_death
 from raftmq.protocols.amqp.queues.queue_interface import MESSAGE_BYTES, Receipt
 from raftmq.protocols.amqp.routing import Route
-from raftmq.protocols.amqp.shared_state import Progress
+from raftmq.protocols.amqp.shared_state import OperationCounter
 from raftmq.protocols.amqp.wire import methods
 from raftmq.protocols.amqp.wire.errors import (
     AmqpError,
     Code,
-    malformed,
     precondition_failed,
     resource_name,
+    syntax_error,
     to_amqp_error,
 )
 from raftmq.protocols.amqp.wire.message_envelope import NO_ENVELOPE, Envelope
@@ -54,7 +54,7 @@ class ChannelPublisher:
         self.arriving_since_s: float | None = None
         self._method = self._header = b""
         self._is_arriving = False
-        self._left: int | None = None
+        self._body_bytes_left: int | None = None
         """The bytes of the body that are still to come. It is None while the content header is expected."""
         self._size = 0
         """The memory that is reserved for the arriving message."""
@@ -68,7 +68,7 @@ class ChannelPublisher:
         self._unconfirmed: deque[Receipt] = deque()
         self._confirmed = 0
         self._is_confirming = False
-        self._progress = Progress()
+        self._progress = OperationCounter()
         self._failures = 0
 
     # -- frames ------------------------------------------------------------------------------------------------------
@@ -85,14 +85,14 @@ class ChannelPublisher:
             self._method = payload
             self._header = b""
         self._is_arriving = True
-        self._left = None
+        self._body_bytes_left = None
 
     def on_header(self, payload: bytes) -> Waiting:
-        if not self._is_arriving or self._left is not None or payload[:2] != PUBLISH[:2]:
+        if not self._is_arriving or self._body_bytes_left is not None or payload[:2] != PUBLISH[:2]:
             raise AmqpError(Code.UNEXPECTED_FRAME, "a content header must have class basic and follow basic.publish")
         if len(payload) < 14:
-            raise malformed("the content header frame is truncated")
-        size = self._left = int.from_bytes(payload[4:12], "big")
+            raise syntax_error("the content header frame is truncated")
+        size = self._body_bytes_left = int.from_bytes(payload[4:12], "big")
         if (written := payload[12:]) != self._header:
             self._read_envelope(written)
         if size > LARGE_BYTES:
@@ -102,7 +102,7 @@ class ChannelPublisher:
             self._memory.admit_to_transaction(size)
         self._size = size
         self._memory.announce(size)
-        return None if self._left else self._arrived(b"")
+        return None if self._body_bytes_left else self._on_body_complete(b"")
 
     def _read_envelope(self, written: bytes) -> None:
         method = self._method
@@ -114,11 +114,11 @@ class ChannelPublisher:
             self._allowed_in = -1
         self._is_mandatory = bool(method[end] & _MANDATORY)
         self._keys = ()
-        if envelope.headers and (keys := envelope.further_keys("CC", "BCC")):
+        if envelope.headers and (keys := envelope.extra_routing_keys("CC", "BCC")):
             self._keys = keys
             self._allowed_in = -1
         if "BCC" in envelope.headers:
-            envelope = envelope.changed(headers={"BCC": None})
+            envelope = envelope.with_changes(headers={"BCC": None})
         envelope = x_death.from_client(envelope)
         user = envelope.properties.get("user_id")
         login = self._connection.session.login
@@ -128,7 +128,7 @@ class ChannelPublisher:
         if envelope.properties.get("reply_to") == _REPLIES:
             if not self._channel.reply_queue:
                 raise precondition_failed("fast reply consumer does not exist")
-            self._envelope = envelope.changed(reply_to=self._channel.reply_queue)
+            self._envelope = envelope.with_changes(reply_to=self._channel.reply_queue)
         else:
             self._envelope = envelope
             self._header = written
@@ -140,23 +140,23 @@ class ChannelPublisher:
         self.arriving_since_s = asyncio.get_running_loop().time()
 
     def on_body(self, payload: bytes) -> Waiting:
-        if not self._is_arriving or self._left is None:
+        if not self._is_arriving or self._body_bytes_left is None:
             raise AmqpError(Code.UNEXPECTED_FRAME, "a content body frame must follow a content header")
-        self._left -= len(payload)
-        if self._left < 0:
+        self._body_bytes_left -= len(payload)
+        if self._body_bytes_left < 0:
             raise AmqpError(Code.FRAME_ERROR, "the message body is longer than the size in its content header")
-        if self._left:
+        if self._body_bytes_left:
             if payload:
                 self._body.append(payload)
             return None
         if self._body:
             payload = b"".join((*self._body, payload))
             self._body = []
-        return self._arrived(payload)
+        return self._on_body_complete(payload)
 
     # -- routing -----------------------------------------------------------------------------------------------------
 
-    def _arrived(self, body: bytes) -> Waiting:
+    def _on_body_complete(self, body: bytes) -> Waiting:
         if self._allowed_in != self._context.cluster.image.version:
             self._authorize()
         size = self._size
@@ -178,10 +178,10 @@ class ChannelPublisher:
         self._allowed_in = self._context.cluster.image.version
 
     def _publish(self, envelope: Envelope, keys: Sequence[str], body: bytes, is_mandatory: bool, size: int) -> Waiting:
-        route = self._node.routes.at_once(self._vhost, envelope, keys)
+        route = self._node.routes.route_locally(self._vhost, envelope, keys)
         if route is None or self._context.calls.quotas.active or (route.fills_memory and self._context.is_memory_full):
             return self._publish_later(envelope, keys, body, is_mandatory, size)
-        self._routed(route, envelope, body, is_mandatory, size)
+        self._send_to_queues(route, envelope, body, is_mandatory, size)
         return None
 
     async def _publish_later(
@@ -190,20 +190,22 @@ class ChannelPublisher:
         routes = self._node.routes
         try:
             await self._connection.session.throttle_publish(envelope.size + len(body))
-            route = routes.at_once(self._vhost, envelope, keys) or await routes.surely(self._vhost, envelope, keys)
+            route = routes.route_locally(self._vhost, envelope, keys) or await routes.route_after_refresh(
+                self._vhost, envelope, keys
+            )
             if self.held is None:
                 await self._wait_for_transient_queues(route)
         except BaseException:
             self._memory.discard(size)
             raise
-        self._routed(route, envelope, body, is_mandatory, size)
+        self._send_to_queues(route, envelope, body, is_mandatory, size)
 
     async def _wait_for_transient_queues(self, route: Route) -> None:
         if route.fills_memory and self._context.is_memory_full:
-            with self._connection.blocked("this node's transient queues have reached their memory limit"):
+            with self._connection.block_reading("this node's transient queues have reached their memory limit"):
                 await self._context.until_queues_have_room()
 
-    def _routed(self, route: Route, envelope: Envelope, body: bytes, is_mandatory: bool, size: int) -> None:
+    def _send_to_queues(self, route: Route, envelope: Envelope, body: bytes, is_mandatory: bool, size: int) -> None:
         """Send a message to its queues. As in RabbitMQ, a transaction uses the route computed at publish time, not at
         commit."""
         if route.is_internal:
@@ -234,7 +236,7 @@ class ChannelPublisher:
             self._unconfirmed.append(receipt)
         delay_ms = route.delay_ms(envelope) if route.may_delay else 0
         if is_held := delay_ms and self._node.delayed.can_hold:
-            self._node.delayed.hold(self._vhost, route, envelope, body, receipt)
+            self._node.delayed.store_until_due(self._vhost, route, envelope, body, receipt)
         else:
             for target in route.targets:
                 target.put(envelope, body, receipt, delay_ms)
@@ -244,8 +246,8 @@ class ChannelPublisher:
             code = Code.NO_ROUTE
             exchange = envelope.route[1 : 1 + envelope.route[0]]
             why = methods.encode("basic.return", code=code, text=code.name, exchange=exchange, key=envelope.raw_key)
-            self._channel.send_content(why, x_death.for_client(envelope).written, body)
-        receipt.done()
+            self._channel.send_content(why, x_death.without_death_marker(envelope).written, body)
+        receipt.complete_part()
 
     # -- confirms ----------------------------------------------------------------------------------------------------
 
@@ -254,8 +256,8 @@ class ChannelPublisher:
         return len(self._unconfirmed)
 
     def _on_receipt(self, receipt: Receipt) -> None:
-        self._connection.arrived(receipt.size)
-        self._progress.reach(self._progress.ended + 1)
+        self._connection.release_message(receipt.size)
+        self._progress.advance_to(self._progress.ended + 1)
         if (error := receipt.error) is not None:
             if isinstance(error, UnknownTopic):
                 receipt.error = None  # the queue was deleted, and the message with it
@@ -282,7 +284,7 @@ class ChannelPublisher:
 
     async def flush(self) -> None:
         """Wait until all published messages have reached their queues and are confirmed. Do not publish meanwhile."""
-        await self._progress.caught_up()
+        await self._progress.wait_until_caught_up()
         self._confirm()
 
     # -- transactions and closing ------------------------------------------------------------------------------------
@@ -298,7 +300,7 @@ class ChannelPublisher:
             if held:  # The channel may have closed meanwhile.
                 route, envelope, body, is_mandatory, size = held.pop()
                 self._memory.keep_uncommitted(-size)
-                self._put(self._node.routes.renewed(route), envelope, body, is_mandatory, size)
+                self._put(self._node.routes.refresh_route(route), envelope, body, is_mandatory, size)
         await self.flush()
         if self._failures > failures:
             raise precondition_failed("partial tx completion")

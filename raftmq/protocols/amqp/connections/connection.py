@@ -29,7 +29,7 @@ from raftmq.protocols.amqp.connections.consumer_stats import AmqpActivity
 from raftmq.protocols.amqp.connections.flow_control import WRITE_BYTES
 from raftmq.protocols.amqp.connections.queue_set import QueueSet
 from raftmq.protocols.amqp.node_services import AmqpNode
-from raftmq.protocols.amqp.session import METHOD_S, Session
+from raftmq.protocols.amqp.session import METHOD_S, AmqpSession
 from raftmq.protocols.amqp.transient.queue import MemoryQueue
 from raftmq.protocols.amqp.wire import methods
 from raftmq.protocols.amqp.wire.errors import AmqpError, Code, to_amqp_error
@@ -78,7 +78,7 @@ _CLOSE, _CLOSE_OK, _CHANNEL_OPEN, _CHANNEL_CLOSE_OK = (
 )
 
 
-class Connection(BaseConnection):
+class AmqpConnection(BaseConnection):
     """One client's connection. It parses frames, performs the handshake and owns the channels.
 
     If `registry` is full, it waits in `rejected` until the handshake has come far enough to tell the client why.
@@ -87,7 +87,7 @@ class Connection(BaseConnection):
     activity: AmqpActivity
 
     def __init__(
-        self, node: AmqpNode, registry: ConnectionRegistry[Connection], rejected: ConnectionRegistry[Connection]
+        self, node: AmqpNode, registry: ConnectionRegistry[AmqpConnection], rejected: ConnectionRegistry[AmqpConnection]
     ) -> None:
         super().__init__(node)
         self.channels: dict[int, Channel] = {}
@@ -116,7 +116,7 @@ class Connection(BaseConnection):
         self._transport = cast(asyncio.Transport, transport)
         peer = peer_of(transport)
         self._variables.run(client_address.set, peer.host)  # for the audit log
-        self.session = Session(self.context, peer.host, peer.caller, accepts_passwords=peer.accepts_passwords)
+        self.session = AmqpSession(self.context, peer.host, peer.caller, accepts_passwords=peer.accepts_passwords)
         self.activity = AmqpActivity(
             transport, self._close_for, lambda: self.session.caller.name, self.channels.values()
         )
@@ -127,11 +127,11 @@ class Connection(BaseConnection):
             self._registry.log_rejection(peer.host)
         if (self._rejected if self._is_rejected else self._registry).admit(self, peer.host):
             self._handshake_since_s = asyncio.get_running_loop().time()
-            self._after(HANDSHAKE_S, self._check_handshake)
+            self._set_timer(HANDSHAKE_S, self._check_handshake)
 
     def _check_handshake(self) -> None:
         if left_s := self.flow.time_left_s(HANDSHAKE_S, self._handshake_since_s):
-            self._after(left_s, self._check_handshake)
+            self._set_timer(left_s, self._check_handshake)
         else:
             self.abort()
 
@@ -141,7 +141,7 @@ class Connection(BaseConnection):
     def _close_for(self, reason: str) -> None:
         self.close_with(AmqpError(Code.CONNECTION_FORCED, reason))
 
-    def _after(self, delay_s: float, action: Any) -> None:
+    def _set_timer(self, delay_s: float, action: Any) -> None:
         if self._timer is not None:
             self._timer.cancel()
         self._timer = None if self.is_lost else asyncio.get_running_loop().call_later(delay_s, action)
@@ -170,9 +170,9 @@ class Connection(BaseConnection):
         data = self._arrived
         self._is_cut_short = False
         try:
-            at = 0 if self._expected is not None else self._greet(data)
+            at = 0 if self._expected is not None else self._check_protocol_header(data)
             if self._expected is not None:
-                at = self._variables.run(self._take_frames, data, at)
+                at = self._variables.run(self._handle_frames, data, at)
         except AmqpError as error:
             self._is_garbled, data, at = True, b"", 0  # the start of the next frame is unknown
             self.close_with(error)
@@ -180,16 +180,16 @@ class Connection(BaseConnection):
             self._is_garbled = True
             data = b""
             at = 0
-            self.failed(error)
+            self.close_after_bug(error)
         self._arrived = data[at:]
         self._is_parsing = self._is_cut_short
         if self._is_parsing:
             self.flow.defer(self._parse, WorkClass.RELEASING)
         elif self.is_lost:
-            self._ended_by_loss()
+            self._on_connection_lost()
         self.set_unparsed(len(self._arrived) if self._is_parsing else 0)
 
-    def _greet(self, data: bytes) -> int:
+    def _check_protocol_header(self, data: bytes) -> int:
         if not PROTOCOL.startswith(data[: len(PROTOCOL)]):
             self._is_garbled = True
             self.write(PROTOCOL)
@@ -202,7 +202,7 @@ class Connection(BaseConnection):
             return len(PROTOCOL)
         return 0
 
-    def _take_frames(self, data: bytes, at: int) -> int:
+    def _handle_frames(self, data: bytes, at: int) -> int:
         """Handle the complete frames as time and memory allow, and return the position of the first one left."""
         first = at
         length = len(data)
@@ -267,7 +267,7 @@ class Connection(BaseConnection):
         if self.has(channel):
             del self.channels[channel.number]
 
-    def own(self, queue: MemoryQueue) -> None:
+    def add_exclusive_queue(self, queue: MemoryQueue) -> None:
         self._queues.add(queue)
 
     # -- the handshake -----------------------------------------------------------------------------------------------
@@ -276,7 +276,7 @@ class Connection(BaseConnection):
         if name == "connection.close":
             self._end(is_requested=True)
         elif name == "connection.update_secret" and self._is_open:
-            self.spawn(self._step(self._update_secret(request)))
+            self.spawn(self._run_handshake_step(self._update_secret(request)))
         elif name != self._expected:
             raise AmqpError(Code.COMMAND_INVALID, f"method {name} is not allowed in the connection's current state")
         elif name == "connection.tune_ok":
@@ -284,10 +284,12 @@ class Connection(BaseConnection):
         else:
             self._expected = ""
             self.spawn(
-                self._step(self._authenticate(request) if name == "connection.start_ok" else self._open(request))
+                self._run_handshake_step(
+                    self._authenticate(request) if name == "connection.start_ok" else self._open(request)
+                )
             )
 
-    async def _step(self, step: Coroutine[Any, Any, None]) -> None:
+    async def _run_handshake_step(self, step: Coroutine[Any, Any, None]) -> None:
         try:
             await step
             self._handshake_since_s += collect_wait_s()  # the client has waited for this node
@@ -297,10 +299,10 @@ class Connection(BaseConnection):
             self.close_with(error)
 
     async def _authenticate(self, request: request_types.ConnectionStartOk) -> None:
-        self.activity.introduce(request.properties)
+        self.activity.set_client_name(request.properties)
         capabilities = request.properties.get("capabilities")
         self._client = capabilities if isinstance(capabilities, dict) else {}
-        await self.node.until_ready()
+        await self.node.wait_until_ready()
         try:
             await self.session.authenticate(request.mechanism, request.response)
         except RaftmqError as error:
@@ -339,9 +341,9 @@ class Connection(BaseConnection):
         self.node.require_cluster_version("AMQP", feature_gates.AMQP, Code.NOT_ALLOWED)
         if self.ending is None:
             self._is_open = True
-            self.flow_changed()
+            self.on_flow_changed()
             self._send("connection.open_ok")
-            self._after((self._heartbeat_s or HEARTBEAT_S) / 2, self._check_heartbeat)
+            self._set_timer((self._heartbeat_s or HEARTBEAT_S) / 2, self._check_heartbeat)
 
     def can(self, capability: str) -> bool:
         return self._client.get(capability) is True
@@ -350,7 +352,7 @@ class Connection(BaseConnection):
 
     def _check_heartbeat(self) -> None:
         """Send a heartbeat, and close the connection if the client has missed its own."""
-        self._after(min(self._heartbeat_s or HEARTBEAT_S, HEARTBEAT_S) / 2, self._check_heartbeat)
+        self._set_timer(min(self._heartbeat_s or HEARTBEAT_S, HEARTBEAT_S) / 2, self._check_heartbeat)
         if self._heartbeat_s or not self.is_reading:
             self.write(_HEARTBEAT)
         if self.flow.held_back_since_s is not None:
@@ -405,15 +407,15 @@ class Connection(BaseConnection):
         self.quota_credit = 1 + int(min(max(0, allowance) * count / len(frames), UNACKNOWLEDGED_MAX))
         if allowance <= 0 and not self._is_throttled:
             self._is_throttled = True
-            self.flow_changed()
+            self.on_flow_changed()
             self.spawn(self._throttle())
 
     async def _throttle(self) -> None:
         await self.session.wait_for_quota()
         self._is_throttled = False
-        self.flow_changed()
+        self.on_flow_changed()
 
-    def flow_changed(self) -> None:
+    def on_flow_changed(self) -> None:
         self.takes_messages = self._is_open and not (self._is_congested or self._is_throttled or self.is_lost)
         for channel in self.channels.values() if self.takes_messages else ():
             channel.subscriber.resume_all()
@@ -428,7 +430,7 @@ class Connection(BaseConnection):
         if self.context.log_limiter.should_log(self.session.host, error.code.name):
             _log.info("amqp client refused", user=self.session.login, host=self.session.host, reason=str(error))
 
-    def failed(self, error: Exception) -> None:
+    def close_after_bug(self, error: Exception) -> None:
         _log.error("the amqp port failed with a bug", exc_info=error)
         self.close_with(AmqpError(Code.INTERNAL_ERROR, "internal error in raftmq: see the node's log for details"))
 
@@ -441,7 +443,7 @@ class Connection(BaseConnection):
         for channel in self.channels.values():
             channel.end()
         self._end()
-        self._after(0.1 if self._is_garbled else CLOSE_S, self._close)
+        self._set_timer(0.1 if self._is_garbled else CLOSE_S, self._close)
 
     def _confirm_close(self) -> None:
         """Send ``connection.close-ok``, and leave it to the client to close the socket, as RabbitMQ does.
@@ -451,20 +453,20 @@ class Connection(BaseConnection):
         super().write(methods.frame(METHOD, 0, methods.encode("connection.close_ok")))
         if not self._is_closing:
             self._is_closing = True
-            self._after(CLOSE_S, self._close)
+            self._set_timer(CLOSE_S, self._close)
 
     def _close(self) -> None:
         self._flush()
         self._transport.close()
-        self._after(CLOSE_S, self._transport.abort)  # a client that does not read would keep it open
+        self._set_timer(CLOSE_S, self._transport.abort)  # a client that does not read would keep it open
 
     def connection_lost(self, error: Exception | None) -> None:
         super().connection_lost(error)
-        self.flow_changed()
-        self._after(0, None)
+        self.on_flow_changed()
+        self._set_timer(0, None)
         self.parse_on()  # The frames that have arrived take effect first.
 
-    def _ended_by_loss(self) -> None:
+    def _on_connection_lost(self) -> None:
         self._arrived = b""
         self._end()
         assert self.ending is not None
@@ -474,7 +476,7 @@ class Connection(BaseConnection):
     def _end(self, *, is_requested: bool = False) -> None:
         self._is_open = False
         self.memory.close()
-        self.flow_changed()
+        self.on_flow_changed()
         self.ending = self.ending or self.spawn(self._clean_up(is_requested=is_requested))
 
     async def _clean_up(self, *, is_requested: bool) -> None:

@@ -14,7 +14,7 @@ from typing import Any
 from raftmq.node.broker.dispatch.client_activity import ClientActivity
 from raftmq.protocols.amqp.connections.flow_control import FlowControl
 from raftmq.protocols.amqp.node_services import AmqpNode
-from raftmq.protocols.amqp.session import Session
+from raftmq.protocols.amqp.session import AmqpSession
 from raftmq.protocols.amqp.transient.queue import MemoryQueue
 from raftmq.protocols.amqp.wire import methods
 from raftmq.protocols.amqp.wire.errors import AmqpError
@@ -25,7 +25,7 @@ from raftmq.protocols.listener import UNAUTHENTICATED_BYTES
 class BaseConnection(FlowControl, ABC):
     """The interface of an AMQP connection that its channels use."""
 
-    session: Session
+    session: AmqpSession
     activity: ClientActivity
 
     def __init__(self, node: AmqpNode) -> None:
@@ -61,7 +61,7 @@ class BaseConnection(FlowControl, ABC):
         """Unregister a closed channel, so that its channel number can be reused."""
 
     @abstractmethod
-    def own(self, queue: MemoryQueue) -> None:
+    def add_exclusive_queue(self, queue: MemoryQueue) -> None:
         """Register an exclusive queue, so that it is deleted when this connection closes."""
 
     @abstractmethod
@@ -75,7 +75,7 @@ class BaseConnection(FlowControl, ABC):
         """
 
     @abstractmethod
-    def failed(self, error: Exception) -> None:
+    def close_after_bug(self, error: Exception) -> None:
         """Log an unexpected exception, and close the connection with INTERNAL_ERROR."""
 
 
@@ -110,7 +110,7 @@ class BaseChannel(ABC):
     def send_content(self, method: bytes, properties: bytes, body: bytes) -> None:
         if self.is_open:
             self.connection.write_message(
-                methods.content(self.number, method, properties, body, self.connection.frame_bytes)
+                methods.content_frames(self.number, method, properties, body, self.connection.frame_bytes)
             )
 
     def send_when_idle(self, name: str, /, **values: Any) -> None:

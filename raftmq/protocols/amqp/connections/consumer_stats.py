@@ -9,7 +9,7 @@ from raftmq.node.broker.dispatch.client_activity import ChannelState, ConsumerSt
 from raftmq.protocols.amqp.connections.channel import Channel
 from raftmq.protocols.amqp.connections.channel_consumers import ChannelSubscriber, Consumer
 from raftmq.protocols.amqp.declarations import GROUP
-from raftmq.protocols.amqp.queue_registry import redacted
+from raftmq.protocols.amqp.queue_registry import redact_name
 from raftmq.protocols.amqp.queues.queue_interface import Queue
 from raftmq.protocols.amqp.wire.field_tables import Table
 from raftmq.protocols.connection_stats import TransportActivity
@@ -28,7 +28,7 @@ class AmqpActivity(TransportActivity):
         super().__init__("amqp", transport, disconnect, lambda: (user(), self.client_name))
         self._channels = channels
 
-    def introduce(self, properties: Table) -> None:
+    def set_client_name(self, properties: Table) -> None:
         """Set the client's display name from the client properties that it sent in the handshake."""
         names = (properties.get("connection_name"), properties.get("product"))
         self.client_name = next((name for name in names if name and isinstance(name, str)), "")
@@ -63,7 +63,7 @@ def _consumers_of(subscriber: ChannelSubscriber, now: float) -> Iterable[Consume
         (consumer.queue, consumer): _state(consumer.queue, consumer) for consumer in subscriber.consumers.values()
     }
     remaining = subscriber.unacknowledged_count
-    for queue, consumer, _, delivered_s in subscriber.unacknowledged():
+    for queue, consumer, _, delivered_s in subscriber.unacknowledged_messages():
         if remaining <= 0:
             break
         if (state := states.get((queue, consumer))) is None:
@@ -80,11 +80,11 @@ def _consumers_of(subscriber: ChannelSubscriber, now: float) -> Iterable[Consume
 
 def _state(queue: Queue, consumer: Consumer | None) -> ConsumerState:
     return ConsumerState(
-        topic=queue.key if queue.declared.is_durable else redacted(queue.key),
+        topic=queue.key if queue.declared.is_durable else redact_name(queue.key),
         group="" if queue.declared.is_stream else GROUP,
         name="" if consumer is None else consumer.tag,
         is_queue=not queue.declared.is_stream,
-        queue_name=redacted(queue.declared.name),
+        queue_name=redact_name(queue.declared.name),
         is_transient=not queue.declared.is_durable,
         prefetch=0 if consumer is None else consumer.prefetch,
         no_ack=consumer is not None and consumer.no_ack,

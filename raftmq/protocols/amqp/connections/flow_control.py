@@ -42,7 +42,7 @@ class FlowControl(asyncio.Protocol):
         self._out_bytes = 0
         self._is_congested = False
         self.flow = Flow(context.calls.scheduler, "", "amqp")
-        self.memory = PublishMemory(context, self.flow, self._memory_wait_changed)
+        self.memory = PublishMemory(context, self.flow, self._on_memory_wait_changed)
         self._unsent = Reservation(context.calls.budget, Purpose.RESPONSES, self.flow)
         self._is_full = False
         self._is_behind = False
@@ -52,7 +52,7 @@ class FlowControl(asyncio.Protocol):
         self._block_timer: asyncio.TimerHandle | None = None
         self._has_notified_blocked = False
 
-    def flow_changed(self) -> None:
+    def on_flow_changed(self) -> None:
         """Called when the connection becomes congested or stops being congested (`_is_congested`)."""
 
     def parse_on(self) -> None:
@@ -67,10 +67,10 @@ class FlowControl(asyncio.Protocol):
 
     # -- in ----------------------------------------------------------------------------------------------------------
 
-    def _memory_wait_changed(self) -> None:
+    def _on_memory_wait_changed(self) -> None:
         if self.memory.waiting is None:
             self.parse_on()
-        self._regulate()
+        self._update_reading()
 
     def send_on(self, size: int) -> None:
         """Record that an announced message of `size` bytes is on its way to its queues."""
@@ -78,22 +78,22 @@ class FlowControl(asyncio.Protocol):
         memory.announced -= size
         memory.in_flight += size
         if memory.in_flight > WINDOW_BYTES:
-            self._regulate()
+            self._update_reading()
 
-    def arrived(self, size: int) -> None:
+    def release_message(self, size: int) -> None:
         """Release the memory of a message that has reached its queues."""
         self.memory.in_flight -= size
         self.memory.shrink()
         if not self.is_reading:
-            self._regulate()
+            self._update_reading()
 
     def set_unparsed(self, size: int) -> None:
         """Record how many bytes of input wait for their turn, and pause or resume reading accordingly."""
         if (size > UNPARSED_BYTES_MAX) is not self._is_behind:
             self._is_behind = not self._is_behind
-            self._regulate()
+            self._update_reading()
 
-    def hold(self, size: int) -> None:
+    def add_unprocessed(self, size: int) -> None:
         """Add `size`, which may be negative, to the bytes of unprocessed frames, and pause or resume reading from the
         socket accordingly.
         """
@@ -104,22 +104,22 @@ class FlowControl(asyncio.Protocol):
         elif not memory.unhandled:  # Until then, the messages among the frames take over their memory.
             memory.shrink()
         if memory.in_flight + memory.unhandled > WINDOW_BYTES or not self.is_reading:
-            self._regulate()
+            self._update_reading()
 
     @contextmanager
-    def blocked(self, reason: str) -> Iterator[None]:
+    def block_reading(self, reason: str) -> Iterator[None]:
         """Pause reading from the client for the duration of the ``with`` block."""
         self._blocks = self._blocks + 1
         self._block_reason = reason
-        self._regulate()
+        self._update_reading()
         try:
             yield
         finally:
             self._blocks = self._blocks - 1
             self._block_reason = ""
-            self._regulate()
+            self._update_reading()
 
-    def _regulate(self) -> None:
+    def _update_reading(self) -> None:
         if self.is_lost:
             return
         held = self.memory.in_flight + self.memory.unhandled
@@ -132,7 +132,7 @@ class FlowControl(asyncio.Protocol):
         if not reads:
             self._transport.pause_reading()
             self.flow.held_back_since_s = asyncio.get_running_loop().time()
-            self._block_timer = asyncio.get_running_loop().call_later(BLOCKED_AFTER_S, self._still_blocked)
+            self._block_timer = asyncio.get_running_loop().call_later(BLOCKED_AFTER_S, self._notify_blocked)
             return
         self._transport.resume_reading()
         assert self.flow.held_back_since_s is not None
@@ -144,7 +144,7 @@ class FlowControl(asyncio.Protocol):
             self._has_notified_blocked = False
             self.notify_blocked(None)
 
-    def _still_blocked(self) -> None:
+    def _notify_blocked(self) -> None:
         self._has_notified_blocked = True
         cause = "low on memory" if self.memory.waiting else "messages are arriving faster than they can be stored"
         self.notify_blocked(self._block_reason or self.context.stall_reason or cause)
@@ -167,17 +167,17 @@ class FlowControl(asyncio.Protocol):
             self._transport.write(b"".join(out))
             if self._is_congested:
                 self._unsent.resize(self._transport.get_write_buffer_size())
-                self._regulate()
+                self._update_reading()
 
     def pause_writing(self) -> None:
         self._is_congested = True
-        self.flow_changed()
+        self.on_flow_changed()
 
     def resume_writing(self) -> None:
         self._is_congested = False
         self._unsent.release()
-        self.flow_changed()
-        self._regulate()
+        self.on_flow_changed()
+        self._update_reading()
 
     def connection_lost(self, _error: Exception | None) -> None:
         self.is_lost = True

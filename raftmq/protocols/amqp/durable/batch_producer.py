@@ -45,7 +45,7 @@ class BatchProducer:
         self._context = context
         self._topic = topic
         self._pause = pause
-        self._broker = context.elevated(privileged_calls.AMQP_DURABLE_QUEUE)
+        self._broker = context.with_node_permissions(privileged_calls.AMQP_DURABLE_QUEUE)
         self._producer = 0
         self._sequences: dict[int, int] = {}
 

@@ -31,7 +31,7 @@ from raftmq.errors import AlreadyExists, MemoryPressure, PreconditionFailed, Raf
 from raftmq.protocols import privileged_calls
 from raftmq.protocols.amqp.declarations import Declaration, from_label
 from raftmq.protocols.amqp.durable.durable_queues import Topic
-from raftmq.protocols.amqp.queue_registry import CATCH_UP_MS, Queues, redacted
+from raftmq.protocols.amqp.queue_registry import CATCH_UP_MS, Queues, redact_name
 from raftmq.protocols.amqp.queues import x_death
 from raftmq.protocols.amqp.queues.queue_interface import Queue, Receipt, Settlement
 from raftmq.protocols.amqp.queues.queued_message import Message
@@ -63,14 +63,14 @@ class _Progress(NamedTuple):
     failures: int = 0
 
     @staticmethod
-    def of(envelope: Envelope) -> _Progress:
+    def from_envelope(envelope: Envelope) -> _Progress:
         match envelope.headers.get(HEADER):
             case [list(keys), list(queues), int(failures)] if all(isinstance(name, str) for name in (*keys, *queues)):
                 return _Progress(keys, queues, max(0, failures))
         return _Progress()
 
     def added_to(self, envelope: Envelope) -> Envelope:
-        return envelope.changed(headers={HEADER: [list(self.keys), list(self.queues), self.failures]})
+        return envelope.with_changes(headers={HEADER: [list(self.keys), list(self.queues), self.failures]})
 
 
 class DelayedMessages:
@@ -89,11 +89,13 @@ class DelayedMessages:
         """Whether all nodes route held messages. Until then, a message is routed at once and waits in its queues."""
         return self._context.cluster.image.cluster_version >= LATE_ROUTING
 
-    def hold(self, vhost: VirtualHost, route: Route, envelope: Envelope, body: bytes, receipt: Receipt) -> None:
+    def store_until_due(
+        self, vhost: VirtualHost, route: Route, envelope: Envelope, body: bytes, receipt: Receipt
+    ) -> None:
         """Store a message until the delay that it asks for has passed. Its holding queue is created if necessary."""
         key = vhost.broker_name(DELAYED_MESSAGES)
         message = _Progress(route.further_keys).added_to(envelope), body, receipt, route.delay_ms(envelope)
-        place = key, incarnations.of_virtual_host(self._context.cluster.image, key)
+        place = key, incarnations.virtual_host_incarnation(self._context.cluster.image, key)
         if place not in self._waiting and (topic := self._topic(key)) is not None:
             topic.schedule(*message)
             return
@@ -114,17 +116,17 @@ class DelayedMessages:
             topic = await self._create(key)
         except RaftmqError as error:
             failure = error
-        if incarnation != incarnations.of_virtual_host(self._context.cluster.image, key):
+        if incarnation != incarnations.virtual_host_incarnation(self._context.cluster.image, key):
             topic = None
             failure = UnknownTopic("the virtual host was deleted")
         for envelope, body, receipt, delay_ms in self._waiting.pop((key, incarnation)):
             if topic is not None:
                 topic.schedule(envelope, body, receipt, delay_ms)
-            receipt.done(failure)
+            receipt.complete_part(failure)
 
     async def _create(self, key: str) -> Topic:
         cluster = self._context.cluster
-        broker = self._context.elevated(privileged_calls.AMQP_HOLDING_QUEUE)
+        broker = self._context.with_node_permissions(privileged_calls.AMQP_HOLDING_QUEUE)
         request = queue_creation(key, HOLDING_QUEUE, cluster.image.cluster_version)
         try:
             with suppress(AlreadyExists):
@@ -146,7 +148,7 @@ class DelayedMessages:
             record = image.topics.get(key)
             if record is None or record.mirror_source or key in self._routers:
                 continue
-            if (topic := self._topic(key)) is not None and (queue := self._queues.known(key)) is not None:
+            if (topic := self._topic(key)) is not None and (queue := self._queues.find_local(key)) is not None:
                 self._routers[key] = _DueMessageRouter(self._context, self._routes, queue, topic)
                 self._context.spawn(self._replace_when_cancelled(key))
 
@@ -168,14 +170,14 @@ class _DueMessageRouter:
         self._routes = routes
         self._queue = queue
         self._topic = topic
-        self._vhost = VirtualHost.containing(queue.key)
+        self._vhost = VirtualHost.from_broker_name(queue.key)
         self._due: deque[Message] = deque()
         self._routing: asyncio.Task[None] | None = None
         self._unsettled_bytes = 0
         self.unsettled = 0
         self.is_cancelled = asyncio.Event()
         queue.add(self)
-        queue.feed()
+        queue.deliver_ready()
 
     def credit(self) -> int:
         return IN_FLIGHT_MAX - self.unsettled if self._unsettled_bytes < IN_FLIGHT_BYTES_MAX else 0
@@ -183,7 +185,7 @@ class _DueMessageRouter:
     def is_busy(self) -> bool:
         return self.unsettled >= self.credit()
 
-    def cancelled(self) -> None:
+    def on_queue_deleted(self) -> None:
         self.is_cancelled.set()
 
     def deliver(self, messages: Sequence[Message]) -> None:
@@ -196,12 +198,15 @@ class _DueMessageRouter:
         try:
             while self._due:
                 message = self._due.popleft()
-                progress, envelope = _Progress.of(message.envelope), message.envelope.changed(headers={HEADER: None})
-                route = self._routes.at_once(self._vhost, envelope, progress.keys)
+                progress, envelope = (
+                    _Progress.from_envelope(message.envelope),
+                    message.envelope.with_changes(headers={HEADER: None}),
+                )
+                route = self._routes.route_locally(self._vhost, envelope, progress.keys)
                 if route is None:
                     route = Route(())
                     with suppress(AmqpError):  # The exchange was deleted.
-                        route = await self._routes.surely(self._vhost, envelope, progress.keys)
+                        route = await self._routes.route_after_refresh(self._vhost, envelope, progress.keys)
                 record = self._context.cluster.image.topics.get(self._queue.key)
                 if record is None or record.topic_id != self._topic.identity:
                     return  # The route may be that of a new virtual host with the same name.
@@ -214,10 +219,10 @@ class _DueMessageRouter:
         failed: dict[str, RaftmqError] = {}
         whole = Receipt(lambda _: self._finish(message, envelope, progress, failed))
 
-        def ended(key: str, receipt: Receipt) -> None:
+        def on_receipt(key: str, receipt: Receipt) -> None:
             if receipt.error is not None and not isinstance(receipt.error, UnknownTopic):
                 failed[key] = receipt.error
-            whole.done()
+            whole.complete_part()
 
         self._context.messages["unroutable"] += not route.targets
         for key, target in zip(route.keys, route.targets, strict=True):
@@ -229,11 +234,15 @@ class _DueMessageRouter:
                 failed[key] = MemoryPressure("this node's transient queues have reached their memory limit")
                 continue
             whole.left += 1
-            receipt = Receipt(partial(ended, key))
+            receipt = Receipt(partial(on_receipt, key))
             put = target.put_dead_letter if isinstance(target, DeadLettersOverflow) else target.put
-            put(x_death.for_queue(envelope, name, self._vhost) if is_dead_letter else envelope, message.body, receipt)
-            receipt.done()
-        whole.done()
+            put(
+                x_death.with_death_marker(envelope, name, self._vhost) if is_dead_letter else envelope,
+                message.body,
+                receipt,
+            )
+            receipt.complete_part()
+        whole.complete_part()
 
     def _finish(
         self, message: Message, envelope: Envelope, progress: _Progress, failed: dict[str, RaftmqError]
@@ -243,14 +252,14 @@ class _DueMessageRouter:
             return
         key, error = next(iter(failed.items()))
         if self._context.log_limiter.should_log("delayed", key):
-            _log.warning("delayed messages wait", queue=redacted(key), reason=error.reason)
+            _log.warning("delayed messages wait", queue=redact_name(key), reason=error.reason)
         pause_ms = RETRY_MS[min(progress.failures, len(RETRY_MS) - 1)]
         later = _Progress(progress.keys, [*failed], min(progress.failures + 1, len(RETRY_MS)))
-        receipt = Receipt(partial(self._held_again, message, pause_ms))
+        receipt = Receipt(partial(self._on_stored_again, message, pause_ms))
         self._topic.schedule(later.added_to(envelope), message.body, receipt, pause_ms)
-        receipt.done()
+        receipt.complete_part()
 
-    def _held_again(self, message: Message, pause_ms: int, receipt: Receipt) -> None:
+    def _on_stored_again(self, message: Message, pause_ms: int, receipt: Receipt) -> None:
         if receipt.error is None:
             self._settle(Settlement.ACK, message)
         else:
@@ -265,4 +274,4 @@ class _DueMessageRouter:
         self._unsettled_bytes -= len(message.body)
         self._queue.settle(settlement, [message])
         self._queue.consumers.resume(self)
-        self._queue.feed()
+        self._queue.deliver_ready()

@@ -49,7 +49,7 @@ from raftmq.protocols.amqp.queues.publish_batcher import BATCH_BYTES, BATCH_MAX,
 from raftmq.protocols.amqp.queues.queue_interface import Receipt, Settlement
 from raftmq.protocols.amqp.queues.queued_message import Message
 from raftmq.protocols.amqp.queues.x_death import REJECTED
-from raftmq.protocols.amqp.records.record_mapping import envelope_of, key_of, written_record
+from raftmq.protocols.amqp.records.record_mapping import envelope_of, key_of, serialize_record
 from raftmq.protocols.amqp.shared_state import AmqpContext
 from raftmq.protocols.amqp.wire.message_envelope import Envelope
 from raftmq.protocols.client_context import CALL_MS
@@ -66,7 +66,7 @@ BATCHES_TOGETHER = 4
 """A queue without a length limit has up to this many full batches in flight, which share their syncs."""
 
 
-def _runs(items: list[_Item], batch_bytes: int) -> list[list[_Item]]:
+def _split_into_batches(items: list[_Item], batch_bytes: int) -> list[list[_Item]]:
     """Split `items` into batches of up to `batch_bytes`, or of one larger record."""
     ends = list(accumulate(map(len, map(itemgetter(0), items)), initial=0))
     runs: list[list[_Item]] = []
@@ -78,12 +78,12 @@ def _runs(items: list[_Item], batch_bytes: int) -> list[list[_Item]]:
     return runs
 
 
-def _sealed(items: list[_Item]) -> OwnBatch:
+def _seal_batch(items: list[_Item]) -> OwnBatch:
     header = types_pb2.BatchHeader(count=len(items), priority=max(map(itemgetter(1), items)))
     return seal_own_batch(header, b"".join(map(itemgetter(0), items)))
 
 
-def declared_of(topic: TopicRecord) -> Declaration:
+def effective_declaration(topic: TopicRecord) -> Declaration:
     """Return the declaration that is in force for a durable queue, including the arguments of its policy."""
     return with_policy(from_label(topic.settings.amqp_settings) or Declaration(local_name(topic.name)), topic.policy)
 
@@ -103,11 +103,11 @@ class Topic(Outbox[_Item]):
         may_have_credit: Callable[[], bool],
     ) -> None:
         super().__init__(context)
-        self.follow_policy(record)
+        self.apply_policy(record)
         self.identity = record.topic_id
         self.label = record.settings.amqp_settings
         self._name = record.name
-        self._broker = context.elevated(privileged_calls.AMQP_DURABLE_QUEUE)
+        self._broker = context.with_node_permissions(privileged_calls.AMQP_DURABLE_QUEUE)
         self._is_foreign = not record.settings.amqp_settings
         self._has_consumers = has_consumers
         self._pacer = BurstPacer(partial(self.count, is_use=False), may_have_credit)
@@ -116,9 +116,9 @@ class Topic(Outbox[_Item]):
         self._producer = BatchProducer(context, self._record, self._pause)
         self._turn = 0
 
-    def follow_policy(self, record: TopicRecord) -> None:
+    def apply_policy(self, record: TopicRecord) -> None:
         """Use the arguments that are in force under the topic's current policy."""
-        self.declared = declared_of(record)
+        self.declared = effective_declaration(record)
         self.policy = record.policy
         self._expires_at_once = self.declared.is_immediate
         self._is_always_full = self.declared.has_zero_length and self.declared.rejects_overflow
@@ -132,7 +132,7 @@ class Topic(Outbox[_Item]):
         return record
 
     def _settings(self) -> QueueSettings | None:
-        group = self._context.cluster.queue_groups.known(self._name, GROUP)
+        group = self._context.cluster.queue_groups.find_group(self._name, GROUP)
         return None if group is None else group.settings
 
     # -- publishing --------------------------------------------------------------------------------------------------
@@ -165,7 +165,7 @@ class Topic(Outbox[_Item]):
         image = self._context.cluster.image
         seals = image.users.seals
         is_legacy = image.cluster_version < AMQP_HEADERS
-        record = written_record(
+        record = serialize_record(
             envelope, body, priority, deliver_at_ms, expires_at_ms, seals=seals, is_legacy=is_legacy
         )
         self._add((record, priority, key_of(envelope)), len(record), receipt)
@@ -221,9 +221,9 @@ class Topic(Outbox[_Item]):
 
     async def _send_to(self, partition: int, items: list[_Item]) -> Sequence[RaftmqError | None]:
         """Send records in as few batches as their size allows."""
-        if len(items) == 1 or len(runs := _runs(items, self._batch_bytes())) == 1:
-            return await self._send_batch(partition, items, _sealed(items))
-        batches = [_sealed(run) for run in runs]
+        if len(items) == 1 or len(runs := _split_into_batches(items, self._batch_bytes())) == 1:
+            return await self._send_batch(partition, items, _seal_batch(items))
+        batches = [_seal_batch(run) for run in runs]
         stored = await self._producer.append_together(partition, batches)
         errors: list[RaftmqError | None] = [None] * sum(map(len, runs[:stored]))
         for run, batch in zip(runs[stored:], batches[stored:], strict=True):

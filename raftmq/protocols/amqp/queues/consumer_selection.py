@@ -41,7 +41,7 @@ class QueueConsumer(Protocol):
 
     def deliver(self, messages: Sequence[Message]) -> None: ...
 
-    def cancelled(self) -> None:
+    def on_queue_deleted(self) -> None:
         """Notify the consumer that its queue was deleted."""
 
 
@@ -162,7 +162,7 @@ class SingleActiveConsumer(ConsumerRotation):
         if consumer is self._active:
             self._active = self._successor
 
-    def _serving(self) -> QueueConsumer | None:
+    def _active_consumer(self) -> QueueConsumer | None:
         """Return the single active consumer, or None while a consumer of higher priority waits to take over from it."""
         active = self._active
         successor = self._successor
@@ -179,5 +179,5 @@ class SingleActiveConsumer(ConsumerRotation):
         return self._active if self.credit(1) else None
 
     def credit(self, most: int) -> int:
-        consumer = self._serving()
+        consumer = self._active_consumer()
         return 0 if consumer is None else max(0, min(consumer.credit(), most))

@@ -21,10 +21,10 @@ from raftmq.errors import UnknownExchange
 from raftmq.node.broker.queues.dead_letters import Carrier, DeadLetter
 from raftmq.protocols.amqp.declarations import DEFAULT_EXCHANGE, GROUP, Declaration
 from raftmq.protocols.amqp.durable.delayed_messages import HOLDING_QUEUE, DelayedMessages
-from raftmq.protocols.amqp.durable.durable_queues import declared_of
+from raftmq.protocols.amqp.durable.durable_queues import effective_declaration
 from raftmq.protocols.amqp.queues.queue_interface import Receipt
 from raftmq.protocols.amqp.queues.queued_message import Message
-from raftmq.protocols.amqp.queues.x_death import REJECTED, closes_cycle, dead_letter_envelope, for_queue
+from raftmq.protocols.amqp.queues.x_death import REJECTED, closes_cycle, dead_letter_envelope, with_death_marker
 from raftmq.protocols.amqp.records.record_mapping import envelope_of
 from raftmq.protocols.amqp.routing import DeadLettersOverflow, Route, Routes
 from raftmq.protocols.amqp.shared_state import AmqpContext
@@ -55,7 +55,7 @@ class DeadLetterRoutes:
             self._context.messages["dropped"] += 1
             return
         key = declared.arguments.get("x-dead-letter-routing-key")
-        vhost = VirtualHost.containing(queue)
+        vhost = VirtualHost.from_broker_name(queue)
         envelope, keys = dead_letter_envelope(message.envelope, declared.name, reason, exchange, key, vhost)
         self._waiting.append((vhost, envelope, keys, message.body))
         if len(self._waiting) > 1:
@@ -64,37 +64,43 @@ class DeadLetterRoutes:
             vhost, envelope, keys, body = self._waiting[0]
             size = len(body) + envelope.size
             self._context.calls.budget.take(size)
-            route = self._routes.at_once(vhost, envelope, keys) or Route(())
-            self._put(vhost, route, envelope, body, Receipt(self._ended, size))
+            route = self._routes.route_locally(vhost, envelope, keys) or Route(())
+            self._put(vhost, route, envelope, body, Receipt(self._on_receipt, size))
             self._waiting.popleft()
 
-    def _ended(self, receipt: Receipt) -> None:
-        self._context.calls.budget.give(receipt.size)
+    def _on_receipt(self, receipt: Receipt) -> None:
+        self._context.calls.budget.release(receipt.size)
         self._context.messages["dropped"] += receipt.error is not None
 
     def _put(self, vhost: VirtualHost, route: Route, envelope: Envelope, body: bytes, receipt: Receipt) -> None:
         if route.delay_ms(envelope) and self._delayed.can_hold:
             self._context.messages["dead_lettered"] += 1
-            self._delayed.hold(vhost, route, for_queue(envelope, HOLDING_QUEUE.name, vhost), body, receipt)
-            receipt.done()
+            self._delayed.store_until_due(
+                vhost, route, with_death_marker(envelope, HOLDING_QUEUE.name, vhost), body, receipt
+            )
+            receipt.complete_part()
             return
         targets = [target for target in route.targets if not closes_cycle(envelope, target.declared.name)]
         self._context.messages["dead_lettered" if targets else "dropped"] += 1
         for target in targets:
             put = target.put_dead_letter if isinstance(target, DeadLettersOverflow) else target.put
-            put(for_queue(envelope, target.declared.name, vhost), body, receipt, route.delay_ms(envelope))
-        receipt.done()
+            put(with_death_marker(envelope, target.declared.name, vhost), body, receipt, route.delay_ms(envelope))
+        receipt.complete_part()
 
-    def carrier(self, topic: TopicRecord, group: QueueGroupRecord) -> Carrier | None:
+    def dead_letter_router(self, topic: TopicRecord, group: QueueGroupRecord) -> Carrier | None:
         """Return the function that routes a topic's dead letters, if the topic was declared as an AMQP queue."""
-        return partial(self._carry, topic, group) if group.name == GROUP and topic.settings.amqp_settings else None
+        return (
+            partial(self._route_dead_letters, topic, group)
+            if group.name == GROUP and topic.settings.amqp_settings
+            else None
+        )
 
-    async def _carry(
+    async def _route_dead_letters(
         self, topic: TopicRecord, group: QueueGroupRecord, dead_letters: Sequence[DeadLetter]
     ) -> list[bool]:
-        declared = declared_of(topic)
+        declared = effective_declaration(topic)
         exchange_key = group.settings.dead_letter_exchange
-        vhost = VirtualHost.containing(topic.name)
+        vhost = VirtualHost.from_broker_name(topic.name)
         exchange = local_name(exchange_key)
         # The group's settings decide, since an operator may have changed them. The declaration has the AMQP spelling.
         spelled = declared.arguments.get("x-dead-letter-exchange", exchange)
@@ -112,7 +118,9 @@ class DeadLetterRoutes:
                 original = envelope_of(dead_letter.record, declared.name, seals, dead_letter.append_time_ms)
                 reason = _reason(declared, dead_letter)
                 envelope, keys = dead_letter_envelope(original, declared.name, reason, exchange, key, vhost)
-                route = self._routes.at_once(vhost, envelope, keys) or await self._routes.surely(vhost, envelope, keys)
+                route = self._routes.route_locally(vhost, envelope, keys) or await self._routes.route_after_refresh(
+                    vhost, envelope, keys
+                )
                 if route.rejection or (route.fills_memory and self._context.is_memory_full):
                     break
                 outcomes.append(asyncio.get_running_loop().create_future())

@@ -30,7 +30,7 @@ from raftmq.protocols.amqp.declarations import LEASE_MS, Declaration
 from raftmq.protocols.amqp.queues.consumer_selection import Demand, QueueConsumer
 from raftmq.protocols.amqp.queues.queue_interface import Queue, Settlement
 from raftmq.protocols.amqp.queues.queued_message import Message
-from raftmq.protocols.amqp.shared_state import PAUSE_MAX_S, PAUSE_S, AmqpContext, Progress
+from raftmq.protocols.amqp.shared_state import PAUSE_MAX_S, PAUSE_S, AmqpContext, OperationCounter
 
 _log = structlog.get_logger(__name__)
 
@@ -59,7 +59,7 @@ _body_of = attrgetter("body")
 
 
 class ReceiveResult(NamedTuple):
-    """The result of one ``Source.receive`` call, which leases messages from a topic or a remote queue."""
+    """The result of one ``LeaseSource.receive`` call, which leases messages from a topic or a remote queue."""
 
     messages: list[Message]
     ready: int
@@ -72,7 +72,7 @@ class ReceiveResult(NamedTuple):
     """Whether it does so, and no other message or publisher waits for an acknowledgement."""
 
 
-class Source(Protocol):
+class LeaseSource(Protocol):
     """The topic or remote transient queue from which this node leases messages for its AMQP consumers. All methods can
     raise RaftmqError.
     """
@@ -132,7 +132,12 @@ class LeasedQueue(Queue):
     keeps_content = False
 
     def __init__(
-        self, context: AmqpContext, key: str, declared: Declaration, changed: Callable[[Queue], None], source: Source
+        self,
+        context: AmqpContext,
+        key: str,
+        declared: Declaration,
+        changed: Callable[[Queue], None],
+        source: LeaseSource,
     ) -> None:
         super().__init__(key, declared, changed)
         self.source = source
@@ -149,11 +154,11 @@ class LeasedQueue(Queue):
         """Messages that are leased but not yet delivered."""
         self._ahead = 0
         self._received_s = 0.0
-        self._taken = 0
+        self._delivered_count = 0
         """The number of messages delivered since `_received_s`."""
         self._leases: dict[_Lease, None] = {}
         self._settlements: dict[Settlement, list[Message]] = {}
-        self._settled = Progress()
+        self._settled = OperationCounter()
         self._returned = 0
         """The value that `_settled` must reach before all requeued messages are back at the source."""
         self._sending = asyncio.Lock()
@@ -191,15 +196,15 @@ class LeasedQueue(Queue):
         self._memory = Reservation(self._context.calls.budget, Purpose.RESPONSES, self._flow)
         super().add(consumer)
 
-    def feed(self) -> None:
+    def deliver_ready(self) -> None:
         while self._surplus and (consumer := self.consumers.next()) is not None:
             count = min(len(self._surplus), consumer.credit() if len(self.consumers) == 1 else 1)
             consumer.deliver([self._surplus.popleft() for _ in range(count)])
-            self._taken += count
+            self._delivered_count += count
         if self._memory.size and not self._surplus:
             self._memory.release()
         if self._gathering is not None and not self.consumers.are_busy():
-            self._go_on()
+            self._end_batching_wait()
         self._wanted.set()
         if self._pulling is None and self.consumers:
             self._pulling = self._context.spawn(self._pull(), self._flow)
@@ -209,7 +214,7 @@ class LeasedQueue(Queue):
             while self.consumers:
                 self._wanted.clear()
                 if self._settled.ended < self._returned:  # requeued messages come first
-                    await self._settled.reached(self._returned)
+                    await self._settled.wait_until(self._returned)
                 elif len(self._surplus) < self._ahead // 2:
                     await self._receive(min(RECEIVE_MAX, self._ahead + self.consumers.credit(RECEIVE_MAX)))
                 elif self._surplus or not self.consumers.credit(1):
@@ -218,7 +223,7 @@ class LeasedQueue(Queue):
                         self._send_settlements()
                     await self._wait_for_credit()
                 else:
-                    await self._gathered()
+                    await self._wait_to_batch()
                     if self._settled.ended >= self._returned and (credit := self.consumers.credit(RECEIVE_MAX)):
                         await self._receive(credit)
         except RaftmqError as error:
@@ -229,20 +234,20 @@ class LeasedQueue(Queue):
             self._pulling = None
             self._has_backlog = self._is_flowing = self._may_delay_acks = False
             self._send_settlements()
-            self._give_back()
+            self._release_surplus()
 
-    async def _gathered(self) -> None:
+    async def _wait_to_batch(self) -> None:
         """Briefly delay the next broker call while all consumers are busy, so that it carries more acknowledgements and
         fetches more messages.
 
         Acknowledgements arrive one by one, and a call costs as much as a hundred messages within it.
         """
         if self._gathering is None and self.consumers.are_busy():
-            self._gathering = asyncio.Event(), asyncio.get_running_loop().call_later(GATHER_S, self._go_on)
+            self._gathering = asyncio.Event(), asyncio.get_running_loop().call_later(GATHER_S, self._end_batching_wait)
         if self._gathering is not None:
             await self._gathering[0].wait()
 
-    def _go_on(self) -> None:
+    def _end_batching_wait(self) -> None:
         if self._gathering is not None:
             (gathered, timer), self._gathering = self._gathering, None
             timer.cancel()
@@ -253,7 +258,7 @@ class LeasedQueue(Queue):
             async with asyncio.timeout_at(self._received_s + SURPLUS_S if self._surplus else None):
                 await self._wanted.wait()
         except TimeoutError:
-            self._give_back()
+            self._release_surplus()
 
     async def _receive(self, credit: int) -> None:
         call = partial(self.source.receive, self._worker, self._attempt, self.consumers.demand(), credit)
@@ -285,9 +290,9 @@ class LeasedQueue(Queue):
             self._may_delay_acks = received.may_delay_acks
             self._is_flowing = received.may_delay_acks and is_prompt and bool(received.messages)
             self._has_backlog = received.ready > 0
-            self._pace(received)
-            self._surplus += self._hold(received.messages)
-            self.feed()
+            self._adjust_prefetch(received)
+            self._surplus += self._track_lease(received.messages)
+            self.deliver_ready()
             if self._surplus:
                 self._memory.resize(sum(map(len, map(_body_of, self._surplus))))
 
@@ -298,7 +303,7 @@ class LeasedQueue(Queue):
         delayed_ms = int((asyncio.get_running_loop().time() - self._delayed_since_s) * 1000)
         return max(0, min(FLOW_MS, ACK_INTERVAL_MS - delayed_ms))
 
-    def _pace(self, received: ReceiveResult) -> None:
+    def _adjust_prefetch(self, received: ReceiveResult) -> None:
         """Adjust how many messages to prefetch, so that they last this node's consumers about `SURPLUS_S` / 2 seconds
         at their current rate.
 
@@ -307,11 +312,11 @@ class LeasedQueue(Queue):
         next, or when a delivery would be counted although this node died before making it.
         """
         now = asyncio.get_running_loop().time()
-        expected = int(self._taken * SURPLUS_S / 2 / max(0.001, now - self._received_s))
+        expected = int(self._delivered_count * SURPLUS_S / 2 / max(0.001, now - self._received_s))
         is_unobservable = self.declared.arguments.keys().isdisjoint(("x-max-priority", "x-delivery-limit"))
-        may = is_unobservable and self._settled.ended >= self._returned and self._taken >= AHEAD_MIN
+        may = is_unobservable and self._settled.ended >= self._returned and self._delivered_count >= AHEAD_MIN
         self._ahead = min(expected, RECEIVE_MAX, received.ready // 4) if may and expected >= AHEAD_MIN else 0
-        self._taken = 0
+        self._delivered_count = 0
         self._received_s = now
 
     def _can_carry_acks(self) -> bool:
@@ -336,7 +341,7 @@ class LeasedQueue(Queue):
                 self._settlements.setdefault(Settlement.ACK, []).extend(messages)
                 raise
             self._forget_leases(Settlement.ACK, messages, received.late)
-            self._settled.reach(begun)
+            self._settled.advance_to(begun)
             return received
 
     async def _receive_with_riding_acks(self, call: Callable[[list[bytes]], Awaitable[ReceiveResult]]) -> ReceiveResult:
@@ -354,7 +359,7 @@ class LeasedQueue(Queue):
         if self._riding:
             self._riding = []
             self._forget_leases(Settlement.ACK, messages, received.late)
-            self._settled.reach(begun)
+            self._settled.advance_to(begun)
         return received
 
     def _take_back_riding_acks(self) -> None:
@@ -376,7 +381,7 @@ class LeasedQueue(Queue):
             if not is_wanted():
                 return None
 
-    def _hold(self, messages: list[Message]) -> list[Message]:
+    def _track_lease(self, messages: list[Message]) -> list[Message]:
         if messages:
             # An acknowledgement that rides along takes up to two rounds, and should not make its lease need one.
             lease = _Lease(messages[0].token, len(messages), idle_rounds=1 + self._is_loaded)
@@ -386,7 +391,7 @@ class LeasedQueue(Queue):
             self._extending = self._extending or self._context.spawn(self._extend(), self._flow, WorkClass.RELEASING)
         return messages
 
-    def _give_back(self) -> None:
+    def _release_surplus(self) -> None:
         self._ahead = 0
         if self._surplus:
             surplus = self._surplus
@@ -399,12 +404,14 @@ class LeasedQueue(Queue):
     def remove(self, consumer: QueueConsumer) -> None:
         super().remove(consumer)
         if not self.consumers and not self.is_gone:
-            self._leaving = self._leaving or self._context.spawn(self._leave(), self._flow, WorkClass.RELEASING)
+            self._leaving = self._leaving or self._context.spawn(
+                self._cancel_pending_receive(), self._flow, WorkClass.RELEASING
+            )
         self._send_settlements()
-        self._go_on()
+        self._end_batching_wait()
         self._wanted.set()
 
-    async def _leave(self) -> None:
+    async def _cancel_pending_receive(self) -> None:
         """Cancel the pending receive call after the last local consumer has left, so that a consumer on another node
         can become the single active consumer.
 
@@ -413,7 +420,7 @@ class LeasedQueue(Queue):
         """
         try:
             if not self._is_waiting:
-                await self._settled.caught_up()  # the next worker starts with the requeued messages
+                await self._settled.wait_until_caught_up()  # the next worker starts with the requeued messages
             while not self.consumers:
                 with suppress(RaftmqError):
                     async with self._sending:
@@ -431,9 +438,9 @@ class LeasedQueue(Queue):
         self._settled.begun += 1
         if settlement is Settlement.REQUEUE or settlement is Settlement.UNDELIVERED:
             self._returned = self._settled.begun
-            self._taken = 0
+            self._delivered_count = 0
             if self._ahead:
-                self._give_back()  # they go behind the requeued messages
+                self._release_surplus()  # they go behind the requeued messages
         if settlement is Settlement.ACK and self._has_backlog and self._pulling is not None:
             self._wanted.set()  # it is sent with the next receive call
         elif settlement is Settlement.ACK and (self._expects_get or self._may_delay_acks) and not is_any_due:
@@ -480,7 +487,7 @@ class LeasedQueue(Queue):
     async def _settle_all(self) -> None:
         try:
             while self._settlements and self._ack_timer is None:
-                await self._gathered()
+                await self._wait_to_batch()
                 async with self._sending:
                     settlements = self._settlements
                     self._settlements = {}
@@ -490,7 +497,7 @@ class LeasedQueue(Queue):
                         step = TOKENS_MAX if settlement is Settlement.ACK else RETURNED_MAX
                         for at in range(0, len(messages), step):
                             await self._settle(settlement, messages[at : at + step])
-                    self._settled.reach(begun)
+                    self._settled.advance_to(begun)
                 if self._has_backlog and self._pulling is not None and self._settlements.keys() == {Settlement.ACK}:
                     self._wanted.set()
                     return
@@ -540,23 +547,23 @@ class LeasedQueue(Queue):
     async def flush(self) -> None:
         await self._until_all_is_there()
         self._send_settlements()
-        await self._settled.caught_up()
+        await self._settled.wait_until_caught_up()
 
     async def wait_for_dead_letters(self) -> None:
         with suppress(RaftmqError, TimeoutError):
             async with asyncio.timeout(DEAD_LETTER_WAIT_S):
                 self._send_settlements()
-                await self._settled.caught_up()
+                await self._settled.wait_until_caught_up()
                 while await self.source.has_dead_letters():  # noqa: ASYNC110  it asks another node
                     await asyncio.sleep(PAUSE_S / 10)
 
     async def _until_all_is_there(self) -> None:
-        self._go_on()
+        self._end_batching_wait()
         await self.source.flush()
         if self._leaving is not None:
             await asyncio.wait({self._leaving})
-        self._give_back()
-        await self._settled.reached(self._returned)
+        self._release_surplus()
+        await self._settled.wait_until(self._returned)
 
     async def get(self) -> tuple[Message | None, int]:
         """Lease one message. Pending acknowledgements go in the same call, so that both need one log entry."""
@@ -582,7 +589,7 @@ class LeasedQueue(Queue):
         if "x-single-active-consumer" in self.declared.arguments:
             with suppress(RaftmqError):
                 await self.source.leave(worker)
-        return next(iter(self._hold(received.messages)), None), received.ready
+        return next(iter(self._track_lease(received.messages)), None), received.ready
 
     async def count(self, *, is_use: bool = False) -> int:
         await self.flush()

@@ -16,7 +16,7 @@ from raftmq.errors import QueueFull, RaftmqError
 from raftmq.node.net.interceptor import forget_frames
 from raftmq.node.partition.leader.queue_full import hide_group
 from raftmq.protocols.amqp.queues.queue_interface import Receipt
-from raftmq.protocols.amqp.shared_state import PAUSE_MAX_S, PAUSE_S, AmqpContext, Progress
+from raftmq.protocols.amqp.shared_state import PAUSE_MAX_S, PAUSE_S, AmqpContext, OperationCounter
 
 ItemT = TypeVar("ItemT")
 BATCH_MAX = 5_000
@@ -31,7 +31,7 @@ class Outbox(ABC, Generic[ItemT]):
         self._context = context
         self._waiting: deque[tuple[ItemT, int, Receipt]] = deque()
         self._waiting_bytes = 0
-        self._progress = Progress()
+        self._progress = OperationCounter()
         self._sending: asyncio.Task[None] | None = None
 
     def _add(self, item: ItemT, size: int, receipt: Receipt) -> None:
@@ -44,7 +44,7 @@ class Outbox(ABC, Generic[ItemT]):
 
     async def flush(self) -> None:
         """Wait until all messages that are buffered now have reached their destination or were rejected."""
-        await self._progress.caught_up()
+        await self._progress.wait_until_caught_up()
 
     async def _run(self) -> None:
         try:
@@ -53,8 +53,8 @@ class Outbox(ABC, Generic[ItemT]):
                 items, receipts = self._take(most, free_bytes)
                 errors = await self._send(items)
                 for receipt, error in zip(receipts, errors or [None] * len(items), strict=True):
-                    receipt.done(error)
-                self._progress.reach(self._progress.ended + len(items))
+                    receipt.complete_part(error)
+                self._progress.advance_to(self._progress.ended + len(items))
         finally:
             self._sending = None
 

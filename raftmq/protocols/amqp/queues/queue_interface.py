@@ -31,7 +31,8 @@ class Settlement(IntEnum):
 class Receipt:
     """Tracks a published message until each destination queue has accepted or rejected it, so that it can be confirmed.
 
-    The creator calls ``done`` once, and so does each queue that has incremented `left`. The last call invokes `ended`.
+    The creator calls ``complete_part`` once, and so does each queue that has incremented `left`. The last call invokes
+    `ended`.
     """
 
     __slots__ = ("_ended", "error", "left", "size")
@@ -43,7 +44,7 @@ class Receipt:
         """The reason why a queue did not accept the message."""
         self._ended = ended
 
-    def done(self, error: RaftmqError | None = None) -> None:
+    def complete_part(self, error: RaftmqError | None = None) -> None:
         self.error = self.error or error
         self.left -= 1
         if not self.left:
@@ -85,12 +86,12 @@ class Queue(ABC):
         self.is_gone = False
         self._changed = changed
 
-    def own_consumers(self) -> int:
+    def local_consumer_count(self) -> int:
         """Return the number of consumers that are connected to this node."""
         return len(self.consumers)
 
     def add(self, consumer: QueueConsumer) -> None:
-        """Add a consumer. It starts to receive messages with the next call of ``feed``."""
+        """Add a consumer. It starts to receive messages with the next call of ``deliver_ready``."""
         self.consumers.add(consumer)
         self._changed(self)
 
@@ -103,10 +104,10 @@ class Queue(ABC):
         self.is_gone = True
         for consumer in list(self.consumers):
             self.remove(consumer)
-            consumer.cancelled()
+            consumer.on_queue_deleted()
 
     @abstractmethod
-    def feed(self) -> None:
+    def deliver_ready(self) -> None:
         """Deliver messages to the consumers that are below their prefetch limit."""
 
     @abstractmethod

@@ -29,20 +29,20 @@ def from_client(envelope: Envelope) -> Envelope:
     """Return a published message's envelope, with any client-supplied ``x-death`` history marked as untrusted."""
     headers = envelope.headers
     if "x-death" in headers or LAST_DEATH_QUEUE in headers or VALID_IN in headers:
-        return envelope.changed(headers={VALID_IN: ""})
+        return envelope.with_changes(headers={VALID_IN: ""})
     return envelope
 
 
-def for_client(envelope: Envelope) -> Envelope:
+def without_death_marker(envelope: Envelope) -> Envelope:
     """Remove the broker's internal ``x-death`` marker header from a message that is delivered to a client."""
-    return envelope.changed(headers={VALID_IN: None}) if VALID_IN in envelope.headers else envelope
+    return envelope.with_changes(headers={VALID_IN: None}) if VALID_IN in envelope.headers else envelope
 
 
-def for_queue(dead_letter: Envelope, queue: str, vhost: VirtualHost = DEFAULT_VHOST) -> Envelope:
+def with_death_marker(dead_letter: Envelope, queue: str, vhost: VirtualHost = DEFAULT_VHOST) -> Envelope:
     """Return a dead letter's envelope with an internal header that marks its ``x-death`` history as written by the
     broker for the destination `queue`.
     """
-    return dead_letter.changed(headers={VALID_IN: vhost.broker_name(queue)})
+    return dead_letter.with_changes(headers={VALID_IN: vhost.broker_name(queue)})
 
 
 def dead_letter_envelope(
@@ -79,7 +79,7 @@ def dead_letter_envelope(
     if key is not None:
         headers["CC"], keys = None, []
     route = route_of(exchange, envelope.raw_key if key is None else key)
-    return envelope.changed(route, headers, expiration=None), keys
+    return envelope.with_changes(route, headers, expiration=None), keys
 
 
 def _deaths(envelope: Envelope) -> list[dict[str, Any]]:

@@ -44,21 +44,21 @@ def from_header(types: str, value: bytes) -> bytes:
     valid for them.
     """
     if types in ("S", "x"):
-        return types.encode() + field_tables.long(value)
+        return types.encode() + field_tables.encode_long_string(value)
     if types:
         is_small = len(types) + len(value) <= SMALL_BYTES
         if written := _cached_from_header(types, value) if is_small else _from_header(types, value):
             return written
-    return default_type(value).encode() + field_tables.long(value)
+    return default_type(value).encode() + field_tables.encode_long_string(value)
 
 
 def _to_header(written: bytes) -> tuple[str, bytes] | None:
     types, value = _as_text(written)
-    return (types, value) if _parsed(types, value) == written else None
+    return (types, value) if _parse_value(types, value) == written else None
 
 
 def _from_header(types: str, value: bytes) -> bytes | None:
-    written = _parsed(types, value)
+    written = _parse_value(types, value)
     return written if written and _as_text(written) == (types, value) else None
 
 
@@ -83,18 +83,18 @@ def _as_json(written: bytes, types: list[str]) -> Any:
     types.append(kind := chr(written[0]))
     match kind:
         case "F":
-            return {name: _as_json(item, types) for name, item in field_tables.entries_of(written[5:]).items()}
+            return {name: _as_json(item, types) for name, item in field_tables.split_entries(written[5:]).items()}
         case "A":
             return [_as_json(item, types) for item in field_tables.items_of(written)]
         case "S":
             return written[5:].decode(errors="surrogateescape")
         case "x":
             return base64.b64encode(written[5:]).decode()
-    value = field_tables.value_of(written)
+    value = field_tables.decode_value(written)
     return str(value) if kind == "D" or (kind in "fd" and not math.isfinite(value)) else value
 
 
-def _parsed(types: str, text: bytes) -> bytes | None:
+def _parse_value(types: str, text: bytes) -> bytes | None:
     """Parse a header's text back into an AMQP value of `types`, or return None if that fails. Both arguments are
     untrusted."""
     try:
@@ -108,9 +108,11 @@ def _from_json(value: Any, types: Iterator[str], depth: int) -> bytes:
     match next(types, "?"), value:
         case "F", dict() if depth < field_tables.DEPTH_MAX:
             entries = {name: _from_json(item, types, depth + 1) for name, item in value.items()}
-            return b"F" + field_tables.long(field_tables.joined(entries))
+            return b"F" + field_tables.encode_long_string(field_tables.join_entries(entries))
         case "A", list() if depth < field_tables.DEPTH_MAX:
-            return b"A" + field_tables.long(b"".join([_from_json(item, types, depth + 1) for item in value]))
+            return b"A" + field_tables.encode_long_string(
+                b"".join([_from_json(item, types, depth + 1) for item in value])
+            )
         case "S", str():
             return field_tables.write(value)
         case "x", str():

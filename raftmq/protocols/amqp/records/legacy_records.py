@@ -25,11 +25,11 @@ def legacy_headers(envelope: Envelope) -> list[Header]:
         (LEGACY_AMQP_ENVELOPE, envelope.whole),
         (ROUTING_KEY, envelope.raw_key),
         *[(PROPERTY_HEADERS[name], value) for name, value in properties if name in PROPERTY_HEADERS],
-        *_repeated(envelope),
+        *_duplicated_headers(envelope),
     ]
 
 
-def _repeated(envelope: Envelope) -> list[Header]:
+def _duplicated_headers(envelope: Envelope) -> list[Header]:
     """Return the AMQP headers that the legacy record format duplicates as plain record headers."""
     headers = []
     for name, value in envelope.headers.items():
@@ -61,11 +61,13 @@ def legacy_layout(envelope: Envelope) -> Layout:
     """
     table = None
     if "headers" in envelope.properties:
-        repeated = dict(_repeated(envelope))
-        entries = field_tables.entries_of(envelope.properties["headers"])
+        repeated = dict(_duplicated_headers(envelope))
+        entries = field_tables.split_entries(envelope.properties["headers"])
         types = {name: chr(entries[name][0]) for name in repeated}
         unmapped = [
-            (at, field_tables.short(name) + entries[name]) for at, name in enumerate(entries) if name not in types
+            (at, field_tables.encode_short_string(name) + entries[name])
+            for at, name in enumerate(entries)
+            if name not in types
         ]
         table = TableLayout(types, tuple(unmapped))
     return Layout(envelope.raw_exchange, other_properties(envelope.properties), table)

@@ -75,14 +75,14 @@ def write_layout(layout: Layout) -> bytes:
 def read_layout(written: bytes) -> Layout | None:
     """Parse the record header "amqp:properties", or return None if it is malformed. Callers must not modify the
     result."""
-    return _cached_layout(written) if len(written) <= SMALL_BYTES else _layout(written)
+    return _cached_layout(written) if len(written) <= SMALL_BYTES else _parse_layout(written)
 
 
-def _layout(written: bytes) -> Layout | None:
+def _parse_layout(written: bytes) -> Layout | None:
     try:
         document = json.loads(written)
-        exchange = _short(document["exchange"])
-        properties = {name: _short(document[name]) for name in _TEXTS if name in document}
+        exchange = _encode_short_string(document["exchange"])
+        properties = {name: _encode_short_string(document[name]) for name in _TEXTS if name in document}
         for name, size in _NUMBER_BYTES.items():
             if name in document:
                 properties[name] = document[name].to_bytes(size, "big")
@@ -96,10 +96,10 @@ def _layout(written: bytes) -> Layout | None:
     return Layout(exchange, properties, TableLayout(types, unmapped, key_position))
 
 
-_cached_layout = lru_cache(256)(_layout)
+_cached_layout = lru_cache(256)(_parse_layout)
 
 
-def _short(text: str) -> bytes:
+def _encode_short_string(text: str) -> bytes:
     if len(value := text.encode(errors="surrogateescape")) > field_tables.SHORT_BYTES_MAX:
         raise ValueError("an AMQP short string must not be longer than 255 bytes")
     return value

@@ -71,7 +71,7 @@ _RECORD = bytes([types_pb2.RecordSet.RECORDS_FIELD_NUMBER << 3 | 2])
 # -- from message to record --------------------------------------------------------------------------------------------
 
 
-def written_record(
+def serialize_record(
     envelope: Envelope,
     body: bytes,
     priority: int = 0,
@@ -84,7 +84,7 @@ def written_record(
     """Serialize an AMQP message as one record of the protobuf message ``RecordSet``.
 
     The broker's signature (seal) authenticates a ``user_id`` and a dead letter's origin. Pass `seals` only if the
-    former has been verified, and the envelope comes from ``x_death.from_client`` or ``x_death.for_queue``.
+    former has been verified, and the envelope comes from ``x_death.from_client`` or ``x_death.with_death_marker``.
 
     Protobuf fields may come in any order, so the part that depends on the envelope is serialized once for all messages
     that share it.
@@ -117,7 +117,7 @@ def key_of(envelope: Envelope) -> bytes | None:
 def _without_body(envelope: Envelope, is_legacy: bool) -> bytes:
     properties = envelope.properties
     if is_legacy:
-        written = _serialized(legacy_headers(envelope))
+        written = _serialize_headers(legacy_headers(envelope))
     else:
         table_layout = None
         written = b""
@@ -126,7 +126,7 @@ def _without_body(envelope: Envelope, is_legacy: bool) -> bytes:
         layout = Layout(envelope.raw_exchange, other_properties(properties), table_layout)
         headers = [(LAYOUT, write_layout(layout)), (ROUTING_KEY, envelope.raw_key)]
         headers += [(PROPERTY_HEADERS[name], value) for name, value in properties.items() if name in PROPERTY_HEADERS]
-        written = _serialized(headers) + written
+        written = _serialize_headers(headers) + written
     if 0 < (timestamp_ms := int.from_bytes(properties.get("timestamp", b""), "big") * 1000) <= TIMESTAMP_MAX_MS:
         written += _TIMESTAMP + varint(timestamp_ms)
     return written
@@ -136,8 +136,8 @@ def _mapped_table(table: bytes) -> tuple[TableLayout, bytes]:
     """Convert an AMQP header table to a record's key and headers. Return a pair: the value types and entry positions
     that are needed to rebuild the table, and the serialized key and headers.
     """
-    entries = field_tables.entries_of(table)
-    if len(field_tables.joined(entries)) != len(table):  # it repeats a name, which AMQP forbids
+    entries = field_tables.split_entries(table)
+    if len(field_tables.join_entries(entries)) != len(table):  # it repeats a name, which AMQP forbids
         return TableLayout({}, ((0, table),)), b""
     types = {}
     unmapped = []
@@ -147,7 +147,7 @@ def _mapped_table(table: bytes) -> tuple[TableLayout, bytes]:
     for position, (name, written) in enumerate(entries.items()):
         is_valid_name = name and name.isprintable() and name != LAYOUT and name not in SEAL_HEADERS
         if not is_valid_name or len(headers) >= _TABLE_HEADERS_MAX or (mapped := to_header(written)) is None:
-            unmapped.append((position, field_tables.short(name) + written))
+            unmapped.append((position, field_tables.encode_short_string(name) + written))
             continue
         letters, value = mapped
         if letters != default_type(value) or name in _ROUTE_AND_PROPERTIES:
@@ -157,16 +157,16 @@ def _mapped_table(table: bytes) -> tuple[TableLayout, bytes]:
             key = types_pb2.Record(key=value).SerializeToString()
         else:
             headers.append((name, value))
-    return TableLayout(types, tuple(unmapped), key_position), key + _serialized(headers)
+    return TableLayout(types, tuple(unmapped), key_position), key + _serialize_headers(headers)
 
 
 _cached_table = lru_cache(256)(_mapped_table)
 
 
-def _serialized(headers: Iterable[Header]) -> bytes:
+def _serialize_headers(headers: Iterable[Header]) -> bytes:
     parts = list[bytes]()
     for name, value in headers:
-        named = _named(name)
+        named = _serialize_header_name(name)
         for piece in (value,) if len(value) <= HEADER_VALUE_BYTES_MAX else split_long_value(value):
             length = varint(len(piece))
             parts += (_HEADER, varint(len(named) + len(length) + len(piece)), named, length, piece)
@@ -174,7 +174,7 @@ def _serialized(headers: Iterable[Header]) -> bytes:
 
 
 @lru_cache(1_024)
-def _named(name: str) -> bytes:
+def _serialize_header_name(name: str) -> bytes:
     """Serialize the start of a record header: its name, and the protobuf tag that precedes the length of its value."""
     return types_pb2.Header(name=name).SerializeToString() + _HEADER_VALUE
 
@@ -193,11 +193,11 @@ def envelope_of(record: types_pb2.Record, queue: str, seals: Seals = NO_SEALS, a
     envelope = convert(headers, key, not record.HasField("value"), queue, record.timestamp_ms // 1000, record.priority)
     message_id = envelope.properties.get("message_id")
     if message_id is not None and (SQS_ID, message_id) in headers and is_altered_copy(record):
-        envelope = envelope.changed(message_id=None)
+        envelope = envelope.with_changes(message_id=None)
     user = envelope.properties.get("user_id")
-    if user is None or seals.vouch_for(AMQP_SEAL, record, append_time_ms):
+    if user is None or seals.is_trusted(AMQP_SEAL, record, append_time_ms):
         return envelope
-    return envelope.changed(headers={UNVERIFIED_USER: user.decode(errors="surrogateescape")}, user_id=None)
+    return envelope.with_changes(headers={UNVERIFIED_USER: user.decode(errors="surrogateescape")}, user_id=None)
 
 
 def plain_header(record: types_pb2.Record, name: str) -> tuple[bool, bytes | None]:
@@ -221,7 +221,7 @@ def plain_header(record: types_pb2.Record, name: str) -> tuple[bool, bytes | Non
 
 def published_envelope(headers: Sequence[Header]) -> Envelope | None:
     """Rebuild the AMQP envelope from a record's headers, or return None if they did not come from an AMQP message."""
-    return _restored(_content(headers), None, False, "")
+    return _restore_envelope(_content(headers), None, False, "")
 
 
 def _content(headers: Iterable[Header]) -> list[Header]:
@@ -232,7 +232,7 @@ def _envelope(
     stored: Sequence[Header], key: bytes | None, is_tombstone: bool, queue: str, timestamp_s: int, priority: int
 ) -> Envelope:
     headers = _content(stored)
-    if (envelope := _restored(headers, key, is_tombstone, queue)) is not None:
+    if (envelope := _restore_envelope(headers, key, is_tombstone, queue)) is not None:
         return envelope
     properties = {"delivery_mode": b"\2"}
     if timestamp_s > 0:
@@ -241,28 +241,28 @@ def _envelope(
         properties["priority"] = bytes([min(priority, PRIORITY_MAX)])
     if 0 < len(message_id := dict(headers).get(SQS_ID, b"")) <= field_tables.SHORT_BYTES_MAX:
         properties["message_id"] = message_id
-    return _assembled(Layout(b"", properties, None), headers, key, is_tombstone, queue, is_foreign=True)
+    return _assemble_envelope(Layout(b"", properties, None), headers, key, is_tombstone, queue, is_foreign=True)
 
 
 _cached_envelope = lru_cache(256)(_envelope)
 
 
-def _restored(headers: list[Header], key: bytes | None, is_tombstone: bool, queue: str) -> Envelope | None:
+def _restore_envelope(headers: list[Header], key: bytes | None, is_tombstone: bool, queue: str) -> Envelope | None:
     """Rebuild the exchange, routing key and properties of a record that was published over AMQP, or return None for any
     other record.
     """
     if (legacy := legacy_envelope(headers)) is not None:
         if key is None and not is_tombstone and headers == _content(legacy_headers(legacy)):
             return legacy
-        return _assembled(legacy_layout(legacy), headers[1:], key, is_tombstone, queue)
+        return _assemble_envelope(legacy_layout(legacy), headers[1:], key, is_tombstone, queue)
     position = next((at for at, (name, _) in enumerate(headers) if name == LAYOUT), None)
     if position is not None and (layout := read_layout(headers[position][1])) is not None:
         with suppress(AmqpError):
-            return _assembled(layout, headers[:position] + headers[position + 1 :], key, is_tombstone, queue)
+            return _assemble_envelope(layout, headers[:position] + headers[position + 1 :], key, is_tombstone, queue)
     return None
 
 
-def _assembled(
+def _assemble_envelope(
     layout: Layout,
     headers: list[Header],
     key: bytes | None,
@@ -293,11 +293,11 @@ def _assembled(
     if values or other or layout.table is not None:
         properties["headers"] = b""
         max_bytes = PROPERTIES_BYTES_MAX - len(write_properties(properties)) - is_foreign * _SPARE_BYTES
-        properties["headers"] = _table(table, values, other, max_bytes)
+        properties["headers"] = _encode_header_table(table, values, other, max_bytes)
     return Envelope(route_of(layout.exchange, routing_key), write_properties(properties))
 
 
-def _table(layout: TableLayout, values: dict[str, bytes], other: list[Header], max_bytes: int) -> bytes:
+def _encode_header_table(layout: TableLayout, values: dict[str, bytes], other: list[Header], max_bytes: int) -> bytes:
     """Encode record headers as an AMQP header table of at most `max_bytes`. Headers that cannot be represented
     (`other`) or do not fit are summarized in a single entry named `OTHER_HEADERS`.
     """
@@ -321,11 +321,13 @@ def _table(layout: TableLayout, values: dict[str, bytes], other: list[Header], m
     if not other and len(table) <= max_bytes:
         return table
     kept = []
-    free_bytes = max_bytes - len(field_tables.joined({OTHER_HEADERS: field_tables.write("")}))
+    free_bytes = max_bytes - len(field_tables.join_entries({OTHER_HEADERS: field_tables.write("")}))
     for header, entry in entries:
         if header[0] != OTHER_HEADERS and len(entry) <= free_bytes - _LIST_BYTES_MIN:
             kept.append(entry)
             free_bytes -= len(entry)
         else:
             other.append(header)
-    return b"".join(kept) + field_tables.table({OTHER_HEADERS: describe_headers(other, free_bytes).decode()})
+    return b"".join(kept) + field_tables.encode_bare_table(
+        {OTHER_HEADERS: describe_headers(other, free_bytes).decode()}
+    )

@@ -65,7 +65,7 @@ class CombinedFilter:
         return value.decode() in self._filters if value is not None and is_text(value) else self._matches_unfiltered
 
 
-def subscription_of(arguments: Table, stream: str, now_ms: int) -> Subscription:
+def parse_subscription(arguments: Table, stream: str, now_ms: int) -> Subscription:
     """Parse the arguments of ``basic.consume``. Raise AmqpError, which names `stream`, if they are invalid."""
     if "x-priority" in arguments:
         raise precondition_failed(f"invalid arg 'x-priority' for {stream}: all consumers of a stream get every message")

@@ -20,7 +20,7 @@ from raftmq.common.rpc import Method, RequestT, ResponseT
 from raftmq.errors import NotFound, OffsetOutOfRange, RaftmqError
 from raftmq.node.controller.unused_topics import StreamPosition
 from raftmq.node.scheduling.memory_budget import SMALL_BYTES, Purpose, Reservation
-from raftmq.node.scheduling.scheduler import must_pause, paced, pause
+from raftmq.node.scheduling.scheduler import iterate_with_pauses, must_pause, pause
 from raftmq.protocols import privileged_calls
 from raftmq.protocols.amqp.durable.durable_queues import Topic
 from raftmq.protocols.amqp.queues.consumer_selection import ConsumerRotation, QueueConsumer
@@ -73,7 +73,7 @@ class Stream(Queue):
         self.consumers = self._readers = _Readers()
         self._chunks: dict[int, _Chunk] = {}
         """The records that readers are waiting for or delivering, by the offset from which they are fetched."""
-        self._broker = context.elevated(privileged_calls.AMQP_STREAM)
+        self._broker = context.with_node_permissions(privileged_calls.AMQP_STREAM)
         self._group = context.cluster.image.topics[key].partitions[0].group
 
     # -- consumers ---------------------------------------------------------------------------------------------------
@@ -121,7 +121,7 @@ class Stream(Queue):
         if (reader := self._readers.by_consumer.pop(consumer)) is not None:
             reader.task.cancel()
 
-    def feed(self) -> None:
+    def deliver_ready(self) -> None:
         """Do nothing, because each reader delivers when its consumer is resumed."""
 
     def settle(self, settlement: Settlement, messages: Sequence[Message]) -> None:
@@ -216,12 +216,12 @@ class _Chunk:
             response = await stream.fetch(offset, WAIT_MS)
             self._memory.resize(response.ByteSize())
             seals = stream.context.cluster.image.users.seals
-            async for stored in paced(response.records):
+            async for stored in iterate_with_pauses(response.records):
                 if not self.filter.may_want(stored.record):
                     self._has_skipped = True
                     continue
                 envelope = envelope_of(stored.record, stream.declared.name, seals, stored.append_time_ms)
-                message = Message(envelope.changed(headers={OFFSET: stored.offset}), stored.record.value)
+                message = Message(envelope.with_changes(headers={OFFSET: stored.offset}), stored.record.value)
                 self.messages.append((stored.offset, message))
                 self.append_times_ms[stored.offset] = stored.append_time_ms
             self.next_offset, self.end_offset = response.next_offset, response.high_watermark
@@ -255,11 +255,11 @@ class _Reader:
 
     async def _run(self) -> None:
         stream = self._stream
-        stream.context.calls.readers.came(stream.key)
+        stream.context.calls.readers.note_reader_joined(stream.key)
         stream.context.calls.readers.streams[self._position] = None
         try:
             while True:
-                await self._until_credit()
+                await self._wait_for_credit()
                 with stream.chunk_at(self._offset, self._subscription) as chunk:
                     await chunk.is_ready.wait()
                     if chunk.error is not None:
@@ -270,12 +270,12 @@ class _Reader:
             if not isinstance(error, NotFound):
                 _log.warning("amqp consumers cancelled", queue=stream.key, reason=error.reason, detail=error.message)
             stream.remove(self._consumer)
-            self._consumer.cancelled()
+            self._consumer.on_queue_deleted()
         finally:
             del stream.context.calls.readers.streams[self._position]
-            stream.context.calls.readers.went(stream.key)
+            stream.context.calls.readers.note_reader_left(stream.key)
 
-    async def _until_credit(self) -> None:
+    async def _wait_for_credit(self) -> None:
         while self._consumer.credit() <= 0:
             self.resumed.clear()
             await self.resumed.wait()
@@ -293,9 +293,9 @@ class _Reader:
             if self._consumer.credit() <= 0:
                 with suppress(TimeoutError):
                     async with asyncio.timeout(KEEP_S):
-                        await self._until_credit()
+                        await self._wait_for_credit()
             if (count := min(self._consumer.credit(), len(waiting), DELIVER_MAX)) > 0:
-                await self._until_memory(sum(len(message.body) for _, message in islice(waiting, count)))
+                await self._wait_for_memory(sum(len(message.body) for _, message in islice(waiting, count)))
             if (count := min(self._consumer.credit(), count)) <= 0:
                 return waiting[0][0]
             shared = (waiting.popleft()[1] for _ in range(count))
@@ -307,7 +307,7 @@ class _Reader:
             position.since_ms = self._stream.context.view.local_partitions.wall_ms()
         return chunk.next_offset
 
-    async def _until_memory(self, size: int) -> None:
+    async def _wait_for_memory(self, size: int) -> None:
         """Wait until there is memory for this consumer's copy of some messages. Its connection then counts them."""
         if size > SMALL_BYTES:
             with Reservation(self._stream.context.calls.budget, Purpose.RESPONSES) as memory:

@@ -28,7 +28,7 @@ from raftmq.protocols.amqp.queues.x_death import from_client
 from raftmq.protocols.amqp.records.record_mapping import envelope_of
 from raftmq.protocols.amqp.routing import Routes
 from raftmq.protocols.amqp.shared_state import AmqpContext
-from raftmq.protocols.amqp.transient.cluster_registry import place_of
+from raftmq.protocols.amqp.transient.cluster_registry import split_destination
 from raftmq.protocols.amqp.transient.queue import MemoryQueue
 from raftmq.protocols.amqp.wire.errors import AmqpError
 from raftmq.protocols.amqp.wire.message_envelope import TTL_MS_MAX, Envelope, route_of
@@ -49,16 +49,18 @@ class TransientQueueBridge:
 
     def route(self, exchange: str, routing_key: str, headers: Headers) -> tuple[Route, Sequence[str]]:
         route = self._routes.router().route(exchange, routing_key, headers)
-        places = (place_of(binding.topic) for step in route.steps for binding in step.bindings)
+        places = (split_destination(binding.topic) for step in route.steps for binding in step.bindings)
         queues = list(dict.fromkeys(place[1] for place in places if place is not None))
         if not queues:
             return route, ()
         steps = tuple(
-            replace(step, bindings=tuple(binding for binding in step.bindings if place_of(binding.topic) is None))
+            replace(
+                step, bindings=tuple(binding for binding in step.bindings if split_destination(binding.topic) is None)
+            )
             for step in route.steps
         )
         return replace(
-            route, topics=tuple(topic for topic in route.topics if place_of(topic) is None), steps=steps
+            route, topics=tuple(topic for topic in route.topics if split_destination(topic) is None), steps=steps
         ), queues
 
     async def deliver(
@@ -76,16 +78,16 @@ class TransientQueueBridge:
             raise MemoryPressure("transient queues cannot accept messages now: this node is low on memory")
         arrived = asyncio.Event()
 
-        def ended(_receipt: Receipt) -> None:
+        def on_receipt(_receipt: Receipt) -> None:
             memory.release()
             arrived.set()
 
-        receipt = Receipt(ended)
+        receipt = Receipt(on_receipt)
         wrapped = [self._routes.with_overflow_policy(*pair) for pair in targets.items()]
         for envelope, record in messages:
             for queue in wrapped:
                 queue.put(envelope, record.value, receipt, max(0, record.deliver_at_ms - now_ms))
-        receipt.done()
+        receipt.complete_part()
         try:
             async with asyncio.timeout(limit_ms / 1000):
                 await arrived.wait()
@@ -112,9 +114,9 @@ class TransientQueueBridge:
             for record in records:
                 envelope = from_client(envelope_of(record, routing_key))
                 if not record.expires_at_ms:
-                    messages.append((envelope.changed(route), record))
+                    messages.append((envelope.with_changes(route), record))
                 elif (ttl_ms := record.expires_at_ms - max(now_ms, record.deliver_at_ms)) > 0:
-                    messages.append((envelope.changed(route, expiration=b"%d" % min(ttl_ms, TTL_MS_MAX)), record))
+                    messages.append((envelope.with_changes(route, expiration=b"%d" % min(ttl_ms, TTL_MS_MAX)), record))
         except AmqpError as error:
             raise InvalidArgument(f"a record is not a valid AMQP message: {error}", field="records") from None
         return messages

@@ -58,7 +58,7 @@ def _home_text(home: Home) -> str:
     return f"{home.born}{incarnation} {home.declared.label}"
 
 
-def _home_in(text: str, node: NodeId, queue: str) -> Home:
+def _parse_home(text: str, node: NodeId, queue: str) -> Home:
     numbers, _, label = text.partition(" ")
     born, _, incarnation = numbers.partition("/")
     return Home(node, int(born), from_label(label) or Declaration(local_name(queue)), int(incarnation or 0))
@@ -74,7 +74,7 @@ def exchange_in(text: str) -> str:
     return str(json.loads(text)[0])
 
 
-def place_of(topic: str) -> tuple[NodeId, str] | None:
+def split_destination(topic: str) -> tuple[NodeId, str] | None:
     """Split a binding destination of the form "NODE:QUEUE" into its node and queue, or return None if it names a
     topic."""
     node, colon, queue = topic.partition(":")
@@ -140,7 +140,7 @@ class Directory:
     def has_bindings(self, exchange: str) -> bool:
         return exchange in self._bindings
 
-    def fitting(self, exchange: ExchangeRecord, key: str, headers: Headers) -> Collection[Binding]:
+    def matching_bindings(self, exchange: ExchangeRecord, key: str, headers: Headers) -> Collection[Binding]:
         bindings = self._bindings.get(exchange.name)
         if bindings is None:
             return ()
@@ -151,16 +151,18 @@ class Directory:
             or (matcher.exchange.kind, matcher.exchange.label) != (exchange.kind, exchange.label)
         ):
             record = ExchangeRecord(exchange.name, exchange.kind, label=exchange.label, bindings=bindings)
-            matcher = self._matchers[exchange.name] = Matcher(record) if matcher is None else matcher.following(record)
-        return matcher.fitting(key, headers)
+            matcher = self._matchers[exchange.name] = (
+                Matcher(record) if matcher is None else matcher.for_new_version(record)
+            )
+        return matcher.matching_bindings(key, headers)
 
     def bound_exchanges(self) -> Iterator[str]:
         return iter(self._bindings)
 
-    def knows(self, node: NodeId) -> bool:
+    def knows_node(self, node: NodeId) -> bool:
         return node in self._copies
 
-    def has_facts_of(self, node: NodeId) -> bool:
+    def has_queue_state_from(self, node: NodeId) -> bool:
         return node in self._copies and bool(self._copies[node].facts)
 
     # -- this node's facts -------------------------------------------------------------------------------------------
@@ -230,7 +232,7 @@ class Directory:
             return True
         self.routes_version += 1
         if kind == FactKind.QUEUE:
-            _put(self._homes, queue, node, _home_in(value, node, queue) if value else None)
+            _put(self._homes, queue, node, _parse_home(value, node, queue) if value else None)
         elif kind == FactKind.BINDING:
             self._bind(node, queue, detail, is_bound=bool(value))
         return True
@@ -240,7 +242,9 @@ class Directory:
         headers = tuple(BindingHeader(name, bytes.fromhex(value)) for name, value in listed)
         binding = Binding(f"{node}:{queue}", "", key, headers, any_of, label)
         before = self._bindings.get(exchange) or Bindings()
-        self._bindings[exchange] = before.changed(added=[binding]) if is_bound else before.changed(removed=[binding])
+        self._bindings[exchange] = (
+            before.with_changes(added=[binding]) if is_bound else before.with_changes(removed=[binding])
+        )
         if not self._bindings[exchange]:
             del self._bindings[exchange]
             self._matchers.pop(exchange, None)

@@ -25,7 +25,7 @@ from raftmq.common.ids import NodeId
 from raftmq.errors import RaftmqError, Unavailable
 from raftmq.internal.v1 import amqp_pb2
 from raftmq.node.scheduling.scheduler import WorkClass
-from raftmq.protocols.amqp.shared_state import AmqpContext, Progress
+from raftmq.protocols.amqp.shared_state import AmqpContext, OperationCounter
 from raftmq.protocols.amqp.transient.cluster_registry import Directory, Key
 
 TELL = "raftmq.amqp/Tell"
@@ -43,7 +43,7 @@ class _Link:
     version: int | None = None
     """The version that the peer received last. If it is None, the peer needs all facts."""
     is_failing: bool = False
-    progress: Progress = field(default_factory=Progress)
+    progress: OperationCounter = field(default_factory=OperationCounter)
     wanted: asyncio.Event = field(default_factory=asyncio.Event)
     task: asyncio.Task[None] | None = None
     silence: asyncio.TimerHandle | None = None
@@ -81,7 +81,7 @@ class DirectoryGossip:
         others = set(nodes) - {self._directory.me}
         for node in self._links.keys() - others:
             link = self._links.pop(node)
-            link.progress.reach(link.progress.begun)
+            link.progress.advance_to(link.progress.begun)
             assert link.task is not None
             link.task.cancel()
             self._directory.forget(node)
@@ -110,7 +110,7 @@ class DirectoryGossip:
             link.wake()
         for node, link in links.items():
             if not link.is_failing and not self._is_lost(node):
-                await link.progress.caught_up()
+                await link.progress.wait_until_caught_up()
 
     def _is_lost(self, node: NodeId) -> bool:
         """Return whether `node` is known to be unreachable. An idle link would notice only after its next timeout."""
@@ -121,7 +121,7 @@ class DirectoryGossip:
         then."""
         if (link := self._links.get(node)) is not None:
             link.wake()
-            await link.progress.caught_up()
+            await link.progress.wait_until_caught_up()
 
     async def _run(self, node: NodeId, link: _Link) -> None:
         while True:
@@ -138,7 +138,7 @@ class DirectoryGossip:
                 begun = link.progress.begun
                 if type(error) is Unavailable and not await self._context.is_reachable(node):
                     self._directory.forget(node)
-            link.progress.reach(begun)
+            link.progress.advance_to(begun)
             with suppress(TimeoutError):
                 async with asyncio.timeout(HEARTBEAT_S if self._directory.own or link.is_failing else None):
                     await link.wanted.wait()
@@ -149,7 +149,7 @@ class DirectoryGossip:
         """
         request = amqp_pb2.TellQueuesRequest(
             facts=self._facts(link.version, link.changed),
-            wants_all=not self._directory.knows(node),
+            wants_all=not self._directory.knows_node(node),
             metadata_version=self._metadata_version,
         )
         link.version = self._directory.version
@@ -197,6 +197,6 @@ class DirectoryGossip:
         if (link := self._links.get(node)) is not None:
             if link.silence is not None:
                 link.silence.cancel()
-            if self._directory.has_facts_of(node):
+            if self._directory.has_queue_state_from(node):
                 link.silence = asyncio.get_running_loop().call_later(SILENCE_S, self._directory.forget, node)
         return True

@@ -30,9 +30,9 @@ from raftmq.protocols.amqp.wire.message_envelope import Envelope
 class QueueRegistry(Protocol):
     """The owner of the node's transient queues, which a queue notifies of changes."""
 
-    def consumers_changed(self, queue: Queue) -> None: ...
+    def on_consumers_changed(self, queue: Queue) -> None: ...
 
-    def unused(self, queue: MemoryQueue) -> None:
+    def on_queue_unused(self, queue: MemoryQueue) -> None:
         """Handle a queue that has not been used for its ``x-expires`` time. It may still have consumers."""
 
 
@@ -62,9 +62,9 @@ class MemoryQueue(Queue):
         registry: QueueRegistry,
         route_dead_letter: DeadLetterHandler,
     ) -> None:
-        super().__init__(key, declared, registry.consumers_changed)
+        super().__init__(key, declared, registry.on_consumers_changed)
         self.born = time.time_ns()
-        self.vhost_incarnation = incarnations.of_virtual_host(context.cluster.image, key) or 0
+        self.vhost_incarnation = incarnations.virtual_host_incarnation(context.cluster.image, key) or 0
         self.bindings: dict[str, int | None] = {}
         """The queue's bindings, serialized by ``cluster_registry.binding_text``, with their exchanges' incarnations."""
         self.remote_consumers = 0
@@ -87,9 +87,9 @@ class MemoryQueue(Queue):
         self._expiry: asyncio.TimerHandle | None = None
         self._idle: asyncio.TimerHandle | None = None
         self._delayed: dict[Message, asyncio.TimerHandle] = {}
-        self.follow_policy(declared)
+        self.apply_policy(declared)
 
-    def follow_policy(self, declared: Declaration) -> None:
+    def apply_policy(self, declared: Declaration) -> None:
         """Use the arguments that are now in force. As in RabbitMQ, messages keep the TTL that they arrived with."""
         self.declared, given = declared, declared.arguments
         self._ttl_ms: float = given.get("x-message-ttl", inf)
@@ -99,9 +99,9 @@ class MemoryQueue(Queue):
         self._deliveries_max: float = given.get("x-delivery-limit", -1) + 1 or inf
         self._rejects = declared.rejects_overflow
         self.touch()
-        self.feed()
+        self.deliver_ready()
 
-    def own_consumers(self) -> int:
+    def local_consumer_count(self) -> int:
         return len(self.consumers) - self.remote_consumers
 
     @property
@@ -148,7 +148,7 @@ class MemoryQueue(Queue):
         if self._idle is not None:
             self._idle.cancel()
         if (life_ms := self.declared.arguments.get("x-expires")) and not self.is_gone:
-            self._idle = asyncio.get_running_loop().call_later(life_ms / 1000, self._registry.unused, self)
+            self._idle = asyncio.get_running_loop().call_later(life_ms / 1000, self._registry.on_queue_unused, self)
 
     def put(self, envelope: Envelope, body: bytes, receipt: Receipt, delay_ms: int = 0) -> None:
         if self.is_gone:
@@ -162,11 +162,11 @@ class MemoryQueue(Queue):
         message = Message(envelope, body)
         self._context.bytes_in_memory += _size(message)
         if delay_ms:
-            self._delayed[message] = asyncio.get_running_loop().call_later(delay_ms / 1000, self._arrive, message)
+            self._delayed[message] = asyncio.get_running_loop().call_later(delay_ms / 1000, self._enqueue, message)
         else:
-            self._arrive(message)
+            self._enqueue(message)
 
-    def _arrive(self, message: Message) -> None:
+    def _enqueue(self, message: Message) -> None:
         self._delayed.pop(message, None)
         self._numbers += 1
         own_ms = message.envelope.ttl_ms
@@ -176,10 +176,10 @@ class MemoryQueue(Queue):
         message.place = _Place(rank, self._numbers, now_s + ttl_ms / 1000, now_s)
         is_next = not self._ready and (not ttl_ms or len(message.body) <= SMALL_BYTES)
         if is_next and (consumer := self.consumers.next()) is not None:
-            consumer.deliver([self._hand_out(message)])  # also with a TTL of 0, which means "at once or never"
+            consumer.deliver([self._mark_delivered(message)])  # also with a TTL of 0, which means "at once or never"
             return
         self._push(message)
-        self.feed()
+        self.deliver_ready()
 
     def _push(self, message: Message) -> None:
         heapq.heappush(self._ready, (message.place, message))
@@ -190,7 +190,7 @@ class MemoryQueue(Queue):
         self._ready_bytes -= len(message.body)
         return message
 
-    def _hand_out(self, message: Message) -> Message:
+    def _mark_delivered(self, message: Message) -> Message:
         self._delivered += 1
         self._in_flight[message.place.number] = message
         return message
@@ -198,29 +198,29 @@ class MemoryQueue(Queue):
     def next(self) -> Message | None:
         """Remove and return the next ready message."""
         self._expire()
-        return self._hand_out(self._pop()) if self._ready else None
+        return self._mark_delivered(self._pop()) if self._ready else None
 
-    def feed(self) -> None:
+    def deliver_ready(self) -> None:
         """Deliver and expire messages. A long run of them continues in a later step."""
         for count in counting():
             if not self._ready:
                 break
             head = self._ready[0][1]
-            if (count >= AT_ONCE or len(head.body) > SMALL_BYTES) and self._continues_later(count, len(head.body)):
+            if (count >= AT_ONCE or len(head.body) > SMALL_BYTES) and self._defer_if_turn_over(count, len(head.body)):
                 return
             if head.place.expires_s <= asyncio.get_running_loop().time():
                 self._drop_next("expired")
             elif (consumer := self.consumers.next()) is not None:
-                consumer.deliver([self._hand_out(self._pop())])
+                consumer.deliver([self._mark_delivered(self._pop())])
             else:
                 break
         while not self._rejects and (len(self._ready) > self._length_max or self._ready_bytes > self._bytes_max):
             self._drop_next("maxlen")
         self._expire_on_time()
 
-    def _continues_later(self, done: int, size: int) -> bool:
-        """Schedule another `feed` and return True if the turn is over, or if there is no memory for a copy of the next
-        message, which has `size` bytes. A fanout would otherwise copy a large one for all its queues at once.
+    def _defer_if_turn_over(self, done: int, size: int) -> bool:
+        """Schedule another `deliver_ready` and return True if the turn is over, or if there is no memory for a copy of
+        the next message, which has `size` bytes. A fanout would otherwise copy a large one for all its queues at once.
         """
         if not self._is_resuming:
             flow = self._context.flow()
@@ -238,12 +238,12 @@ class MemoryQueue(Queue):
             await memory.acquire(size)
             self._expire()
             if self._ready and (consumer := self.consumers.next()) is not None:
-                consumer.deliver([self._hand_out(self._pop())])
+                consumer.deliver([self._mark_delivered(self._pop())])
         self._resume()
 
     def _resume(self) -> None:
         self._is_resuming = False
-        self.feed()
+        self.deliver_ready()
 
     def _expire(self) -> None:
         while self._ready and self._ready[0][0].expires_s <= asyncio.get_running_loop().time():
@@ -266,7 +266,7 @@ class MemoryQueue(Queue):
 
     def _is_due(self) -> None:
         self._expiry = None
-        self.feed()
+        self.deliver_ready()
 
     def settle(self, settlement: Settlement, messages: Sequence[Message]) -> None:
         if settlement is Settlement.ACK:
@@ -286,7 +286,7 @@ class MemoryQueue(Queue):
                 else:
                     self._push(message)
         if settlement in (Settlement.REQUEUE, Settlement.UNDELIVERED):
-            self.feed()
+            self.deliver_ready()
 
     def _dead_letter(self, message: Message, reason: str) -> None:
         self._dead_lettered_s = asyncio.get_running_loop().time()
@@ -296,7 +296,7 @@ class MemoryQueue(Queue):
     async def get(self) -> tuple[Message | None, int]:
         self.touch()
         message = self.next()
-        self.feed()
+        self.deliver_ready()
         return message, len(self._ready)
 
     async def count(self, *, is_use: bool = False) -> int:

@@ -86,7 +86,7 @@ class _RemoteConsumer:
             self.queue.consumers.add(self)
         self.priority = demand.priority
 
-    def cancelled(self) -> None:
+    def on_queue_deleted(self) -> None:
         self.is_consumer = False
         self._credit = 0
         self._delivered.set()
@@ -103,7 +103,7 @@ class _RemoteConsumer:
             self._credit_bytes = BATCH_BYTES
             if self.is_consumer:  # in its turn
                 self._resume()
-                self.queue.feed()
+                self.queue.deliver_ready()
             elif (message := (await self.queue.get())[0]) is not None:
                 self.deliver([message])
             self._credit = 0
@@ -117,7 +117,7 @@ class _RemoteConsumer:
             self.queue.remote_consumers += 1
             self.queue.add(self)
         self._resume()
-        self.queue.feed()
+        self.queue.deliver_ready()
         try:
             with suppress(TimeoutError):
                 async with asyncio.timeout(wait_ms / 1000):
@@ -129,10 +129,10 @@ class _RemoteConsumer:
 
     def leave(self) -> None:
         if self.is_consumer:
-            self.cancelled()
+            self.on_queue_deleted()
             self.queue.remote_consumers -= 1
             self.queue.remove(self)
-            self.queue.feed()
+            self.queue.deliver_ready()
 
 
 class RemoteQueueServer:

@@ -40,7 +40,7 @@ class AmqpError(Exception):
         return self.code // 100 != 4
 
 
-def malformed(text: str) -> AmqpError:
+def syntax_error(text: str) -> AmqpError:
     return AmqpError(Code.SYNTAX_ERROR, text)
 
 

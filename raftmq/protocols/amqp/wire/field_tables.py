@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from decimal import Decimal
 from typing import Any
 
-from raftmq.protocols.amqp.wire.errors import malformed
+from raftmq.protocols.amqp.wire.errors import syntax_error
 
 SHORT_BYTES_MAX = 255
 DEPTH_MAX = 64
@@ -38,7 +38,7 @@ class Timestamp(int):
 def read_short(data: bytes, at: int) -> tuple[bytes, int]:
     """Read a short string, which has at most 255 bytes."""
     if at >= len(data) or (end := at + 1 + data[at]) > len(data):
-        raise malformed(_CUT)
+        raise syntax_error(_CUT)
     return data[at + 1 : end], end
 
 
@@ -46,11 +46,11 @@ def read_long(data: bytes, at: int) -> tuple[bytes, int]:
     """Read a value with a four-byte length: a long string, a table or an array."""
     end = at + 4 + int.from_bytes(data[at : at + 4], "big")
     if end > len(data):
-        raise malformed(_CUT)
+        raise syntax_error(_CUT)
     return data[at + 4 : end], end
 
 
-def entries_of(table: bytes) -> Entries:
+def split_entries(table: bytes) -> Entries:
     """Split an encoded AMQP field table, given without its length prefix, into names and encoded values. If a name is
     repeated, the last value wins.
     """
@@ -63,12 +63,12 @@ def entries_of(table: bytes) -> Entries:
     return entries
 
 
-def table_of(table: bytes, depth: int = 0) -> Table:
+def decode_bare_table(table: bytes, depth: int = 0) -> Table:
     """Decode a table that has no length prefix."""
-    return {name: value_of(written, depth) for name, written in entries_of(table).items()}
+    return {name: decode_value(written, depth) for name, written in split_entries(table).items()}
 
 
-def value_of(written: bytes, depth: int = 0) -> Any:
+def decode_value(written: bytes, depth: int = 0) -> Any:
     """Decode one type-tagged AMQP field value. A string that is not UTF-8 is returned as bytes."""
     kind = written[0]
     if kind == _TEXT:
@@ -80,10 +80,10 @@ def value_of(written: bytes, depth: int = 0) -> Any:
         return number.unpack_from(written, 1)[0]
     if kind in (_TABLE, _LIST):
         if depth >= DEPTH_MAX:
-            raise malformed(f"field tables and arrays are nested more than {DEPTH_MAX} levels deep")
+            raise syntax_error(f"field tables and arrays are nested more than {DEPTH_MAX} levels deep")
         if kind == _TABLE:
-            return table_of(written[5:], depth + 1)
-        return [value_of(item, depth + 1) for item in items_of(written)]
+            return decode_bare_table(written[5:], depth + 1)
+        return [decode_value(item, depth + 1) for item in items_of(written)]
     if kind == _TIME:
         return Timestamp.from_bytes(written[1:], "big")
     if kind == _DECIMAL:
@@ -104,20 +104,20 @@ def items_of(written: bytes) -> list[bytes]:
 
 def _end_of_value(data: bytes, at: int) -> int:
     if at >= len(data):
-        raise malformed(_CUT)
+        raise syntax_error(_CUT)
     kind = data[at]
     if kind in _WITH_LENGTH:
         end = at + 5 + int.from_bytes(data[at + 1 : at + 5], "big")
     elif (size := _SIZES.get(kind)) is not None:
         end = at + 1 + size
     else:
-        raise malformed(f"a field table has a value of the unknown type {chr(kind)!r}")
+        raise syntax_error(f"a field table has a value of the unknown type {chr(kind)!r}")
     if end > len(data):
-        raise malformed(_CUT)
+        raise syntax_error(_CUT)
     return end
 
 
-def short(text: str | bytes) -> bytes:
+def encode_short_string(text: str | bytes) -> bytes:
     """Encode a short string. One that is too long is truncated at a character boundary."""
     data = text if isinstance(text, bytes) else text.encode(errors="surrogateescape")
     if len(data) > SHORT_BYTES_MAX:
@@ -125,25 +125,25 @@ def short(text: str | bytes) -> bytes:
     return len(data).to_bytes(1, "big") + data
 
 
-def long(data: bytes) -> bytes:
+def encode_long_string(data: bytes) -> bytes:
     return len(data).to_bytes(4, "big") + data
 
 
-def joined(entries: Mapping[str, bytes]) -> bytes:
+def join_entries(entries: Mapping[str, bytes]) -> bytes:
     """Join encoded entries into a table without a length prefix."""
-    return b"".join(short(name) + written for name, written in entries.items())
+    return b"".join(encode_short_string(name) + written for name, written in entries.items())
 
 
-def table(values: Mapping[str, Any]) -> bytes:
+def encode_bare_table(values: Mapping[str, Any]) -> bytes:
     """Encode a table without a length prefix."""
-    return joined({name: write(value) for name, value in values.items()})
+    return join_entries({name: write(value) for name, value in values.items()})
 
 
 def write(value: Any) -> bytes:
     """Encode a Python value as a type-tagged AMQP field value."""
     match value:
         case str():
-            return b"S" + long(value.encode(errors="surrogateescape"))
+            return b"S" + encode_long_string(value.encode(errors="surrogateescape"))
         case bool():
             return b"t\1" if value else b"t\0"
         case Timestamp():
@@ -156,10 +156,10 @@ def write(value: Any) -> bytes:
             scale = max(0, -int(value.as_tuple().exponent))
             return b"D" + struct.pack(">Bi", scale, int(value.scaleb(scale)))
         case bytes():
-            return b"x" + long(value)
+            return b"x" + encode_long_string(value)
         case dict():
-            return b"F" + long(table(value))
+            return b"F" + encode_long_string(encode_bare_table(value))
         case list():
-            return b"A" + long(b"".join(map(write, value)))
+            return b"A" + encode_long_string(b"".join(map(write, value)))
     assert value is None, value
     return b"V"

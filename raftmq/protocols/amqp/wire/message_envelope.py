@@ -11,7 +11,7 @@ from functools import lru_cache
 from typing import Any
 
 from raftmq.protocols.amqp.wire import field_tables
-from raftmq.protocols.amqp.wire.errors import malformed, precondition_failed
+from raftmq.protocols.amqp.wire.errors import precondition_failed, syntax_error
 from raftmq.protocols.amqp.wire.field_tables import Entries, Table
 
 _SHORT = 0
@@ -49,14 +49,14 @@ def read_properties(written: bytes) -> Properties:
             at, size = at + 4, int.from_bytes(written[at : at + 4], "big")
         properties[name] = written[at : (at := at + size)]
     if at != len(written) or flags & 3:
-        raise malformed("the message's properties do not match its property flags")
+        raise syntax_error("the message's properties do not match its property flags")
     return properties
 
 
 @lru_cache(256)
 def small_table(table: bytes) -> Table:
     """Parse a small header table, with a cache, because different messages often have the same headers."""
-    return field_tables.table_of(table)
+    return field_tables.decode_bare_table(table)
 
 
 def _ttl_ms(expiration: bytes) -> int:
@@ -75,14 +75,14 @@ def write_properties(properties: Mapping[str, bytes]) -> bytes:
             if size > 0:
                 parts.append(value)
             elif size == _SHORT:
-                parts.append(field_tables.short(value))
+                parts.append(field_tables.encode_short_string(value))
             else:
-                parts.append(field_tables.long(value))
+                parts.append(field_tables.encode_long_string(value))
     return flags.to_bytes(2, "big") + b"".join(parts)
 
 
 def route_of(exchange: str | bytes, key: str | bytes) -> bytes:
-    return field_tables.short(exchange) + field_tables.short(key)
+    return field_tables.encode_short_string(exchange) + field_tables.encode_short_string(key)
 
 
 class Envelope:
@@ -100,7 +100,7 @@ class Envelope:
         self.properties = properties = read_properties(written)
         table = properties.get("headers", b"")
         self.headers: Mapping[str, Any] = (
-            small_table(table) if len(table) <= SMALL_BYTES else field_tables.table_of(table)
+            small_table(table) if len(table) <= SMALL_BYTES else field_tables.decode_bare_table(table)
         )
         self.priority = properties["priority"][0] if "priority" in properties else 0
         self.ttl_ms = _ttl_ms(properties["expiration"]) if "expiration" in properties else None
@@ -133,14 +133,14 @@ class Envelope:
     def key(self) -> str:
         return self.raw_key.decode(errors="replace")
 
-    def further_keys(self, *names: str) -> list[str]:
+    def extra_routing_keys(self, *names: str) -> list[str]:
         """Return the additional routing keys that the message lists in the headers `names` ("CC", "BCC" or both)."""
         lists = [self.headers.get(name, []) for name in names]
         if not all(isinstance(keys, list) for keys in lists):
             raise precondition_failed("invalid message: the headers CC and BCC must be lists of routing keys")
         return [key for keys in lists for key in keys if isinstance(key, str)]
 
-    def changed(
+    def with_changes(
         self, route: bytes | None = None, headers: Mapping[str, Any] | None = None, **properties: bytes | None
     ) -> Envelope:
         """Return a copy of the envelope with the given fields replaced, and all other bytes preserved.
@@ -149,13 +149,13 @@ class Envelope:
         """
         wanted: dict[str, bytes | None] = {**self.properties, **properties}
         if headers:
-            entries: Entries = field_tables.entries_of(self.properties.get("headers", b""))
+            entries: Entries = field_tables.split_entries(self.properties.get("headers", b""))
             for name, value in headers.items():
                 if value is None:
                     entries.pop(name, None)
                 else:
                     entries[name] = field_tables.write(value)
-            wanted["headers"] = field_tables.joined(entries)
+            wanted["headers"] = field_tables.join_entries(entries)
         kept = {name: value for name, value in wanted.items() if value is not None}
         return Envelope(route or self.route, write_properties(kept))
 

@@ -16,7 +16,7 @@ from typing import Any
 
 from raftmq.common.frozen_dataclass import frozen
 from raftmq.protocols.amqp.wire import field_tables as fields
-from raftmq.protocols.amqp.wire.errors import AmqpError, Code, malformed
+from raftmq.protocols.amqp.wire.errors import AmqpError, Code, syntax_error
 
 PROTOCOL = b"AMQP\0\0\x09\x01"
 METHOD = 1
@@ -147,9 +147,9 @@ def decode(payload: bytes) -> tuple[str, SimpleNamespace]:
             else:
                 (values[name], at), bit = _read(kind, payload, at), 0
     except (IndexError, struct.error):
-        raise malformed(f"the {method.name} frame is truncated") from None
+        raise syntax_error(f"the {method.name} frame is truncated") from None
     except UnicodeDecodeError:
-        raise malformed(f"field {name} of {method.name} is not valid UTF-8") from None
+        raise syntax_error(f"field {name} of {method.name} is not valid UTF-8") from None
     return method.name, SimpleNamespace(**values)
 
 
@@ -159,7 +159,7 @@ def _read(kind: str, payload: bytes, at: int) -> tuple[Any, int]:
         return text.decode() if kind == "s" else text, at
     if kind in "SF":
         data, at = fields.read_long(payload, at)
-        return data if kind == "S" else fields.table_of(data), at
+        return data if kind == "S" else fields.decode_bare_table(data), at
     number = _NUMBERS[kind]
     return number.unpack_from(payload, at)[0], at + number.size
 
@@ -179,9 +179,9 @@ def encode(method_name: str, /, **values: Any) -> bytes:
             continue
         bit = 0
         if kind in "sr":
-            payload += fields.short(value or b"")
+            payload += fields.encode_short_string(value or b"")
         elif kind in "SF":
-            payload += fields.long(fields.table(value or {}) if kind == "F" else value or b"")
+            payload += fields.encode_long_string(fields.encode_bare_table(value or {}) if kind == "F" else value or b"")
         else:
             payload += _NUMBERS[kind].pack(value or 0)
     return bytes(payload)
@@ -194,7 +194,7 @@ def frame(kind: int, channel: int, payload: bytes) -> bytes:
 _CONTENT_HEAD = struct.Struct(">BHIHHQ")
 
 
-def content(channel: int, method: bytes, properties: bytes, body: bytes, frame_bytes: int) -> bytes:
+def content_frames(channel: int, method: bytes, properties: bytes, body: bytes, frame_bytes: int) -> bytes:
     """Encode the frames of a method that carries a message.
 
     `frame_bytes` is the largest frame that the peer accepts.

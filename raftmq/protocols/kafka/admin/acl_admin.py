@@ -11,7 +11,7 @@ from raftmq.common.auth.acl_rules import Rule, rule_from_proto, rule_to_proto
 from raftmq.errors import InvalidArgument, RaftmqError
 from raftmq.node.broker.auth_service import CATCH_UP_MS, RULES_MAX
 from raftmq.node.broker.metadata_view import MetadataView
-from raftmq.node.scheduling.scheduler import paced
+from raftmq.node.scheduling.scheduler import iterate_with_pauses
 from raftmq.protocols.kafka.admin.acl_mapping import (
     AclBinding,
     bindings_of,
@@ -21,7 +21,7 @@ from raftmq.protocols.kafka.admin.acl_mapping import (
     needs_no_rule,
     rule_of,
 )
-from raftmq.protocols.kafka.session import Response, Session
+from raftmq.protocols.kafka.session import KafkaSession, Response
 from raftmq.protocols.kafka.wire.errors import ErrorCode, admin_error
 from raftmq.v1 import rules_pb2
 
@@ -40,7 +40,9 @@ class AclHandlers:
     def __init__(self, view: MetadataView) -> None:
         self._view = view
 
-    async def describe_acls(self, request: request_types.DescribeAcls, _version: int, session: Session) -> Response:
+    async def describe_acls(
+        self, request: request_types.DescribeAcls, _version: int, session: KafkaSession
+    ) -> Response:
         if session.calls.authorizer is None:
             return _NOT_ENFORCED
         try:
@@ -48,7 +50,7 @@ class AclHandlers:
         except RaftmqError as error:
             return admin_error(error)
         by_resource: dict[tuple[int, str, int], list[Response]] = {}
-        async for binding in paced(chain.from_iterable(by_principal.values())):
+        async for binding in iterate_with_pauses(chain.from_iterable(by_principal.values())):
             if matches(request, binding):
                 by_resource.setdefault(binding[:3], []).append(binding._asdict())
         resources = [
@@ -57,7 +59,7 @@ class AclHandlers:
         ]
         return {"resources": resources}
 
-    async def create_acls(self, request: request_types.CreateAcls, _version: int, session: Session) -> Response:
+    async def create_acls(self, request: request_types.CreateAcls, _version: int, session: KafkaSession) -> Response:
         """Add the valid ACL bindings of the request, and report each invalid one separately."""
         creations = request.creations or ()
         if session.calls.authorizer is None:
@@ -66,7 +68,7 @@ class AclHandlers:
         administrators = session.calls.authorizer.permissions.administrators if may_list else ()
         results: list[Response] = [{}] * len(creations)
         rules: dict[int, Rule] = {}
-        async for position, creation in paced(enumerate(creations)):
+        async for position, creation in iterate_with_pauses(enumerate(creations)):
             binding = _binding_of(creation)
             try:
                 check_creation(binding)
@@ -86,7 +88,7 @@ class AclHandlers:
                     results[position] = admin_error(error)
         return {"results": results}
 
-    async def delete_acls(self, request: request_types.DeleteAcls, _version: int, session: Session) -> Response:
+    async def delete_acls(self, request: request_types.DeleteAcls, _version: int, session: KafkaSession) -> Response:
         """Delete the ACL bindings that match each filter. A binding is reported for the first filter that matches
         it.
         """
@@ -97,9 +99,9 @@ class AclHandlers:
             session.authorize(rpc_methods.REMOVE_RULES, rules_pb2.RemoveRulesRequest())
             left = await self._bindings(session)
             matched: list[list[AclBinding]] = []
-            async for wanted in paced(filters):
+            async for wanted in iterate_with_pauses(filters):
                 matched.append([])
-                async for principal in paced(
+                async for principal in iterate_with_pauses(
                     list(left) if wanted.principal_filter is None else [wanted.principal_filter]
                 ):
                     if matching := {binding for binding in left.get(principal, ()) if matches(wanted, binding)}:
@@ -112,12 +114,12 @@ class AclHandlers:
             "filter_results": [{"matching_acls": [binding._asdict() for binding in bindings]} for bindings in matched]
         }
 
-    async def _bindings(self, session: Session) -> dict[str, list[AclBinding]]:
+    async def _bindings(self, session: KafkaSession) -> dict[str, list[AclBinding]]:
         """Return all ACL rules as Kafka ACL bindings by principal, including rules just added through another node."""
         await self._view.controller.catch_up(CATCH_UP_MS)
         listed = await session.call(rpc_methods.LIST_RULES, rules_pb2.ListRulesRequest())
         by_principal: dict[str, list[AclBinding]] = {}
-        async for rule in paced(listed.rules):
+        async for rule in iterate_with_pauses(listed.rules):
             for binding in bindings_of(rule_from_proto(rule, "rules")):
                 by_principal.setdefault(binding.principal, []).append(binding)
         return by_principal
@@ -135,7 +137,7 @@ def _binding_of(creation: request_types.CreateAclsCreation) -> AclBinding:
     )
 
 
-async def _remove(bindings: Sequence[AclBinding], session: Session) -> None:
+async def _remove(bindings: Sequence[AclBinding], session: KafkaSession) -> None:
     for begin in range(0, len(bindings), RULES_MAX):
         rules = [rule_to_proto(rule_of(binding)) for binding in bindings[begin : begin + RULES_MAX]]
         await session.call(rpc_methods.REMOVE_RULES, rules_pb2.RemoveRulesRequest(rules=rules), retry=True)

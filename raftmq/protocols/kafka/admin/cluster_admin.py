@@ -12,11 +12,11 @@ from raftmq.common.auth.acl_rules import Resource
 from raftmq.common.ids import NodeId
 from raftmq.config import NodeConfig
 from raftmq.errors import GroupNotEmpty, RaftmqError, UnknownPartition, UnknownTopic
-from raftmq.node.scheduling.scheduler import paced
+from raftmq.node.scheduling.scheduler import iterate_with_pauses
 from raftmq.protocols.kafka.admin.topics import brokers_of, controller_of, metadata_of, topic_code
 from raftmq.protocols.kafka.authorized_operations import authorized_operations
-from raftmq.protocols.kafka.each_partition import each_partition
-from raftmq.protocols.kafka.session import Address, Response, Session
+from raftmq.protocols.kafka.each_partition import map_partitions
+from raftmq.protocols.kafka.session import Address, KafkaSession, Response
 from raftmq.protocols.kafka.wire.errors import ErrorCode, code_of, coordinator_code
 from raftmq.v1 import admin_pb2, broker_pb2, cluster_pb2, groups_pb2
 
@@ -40,7 +40,9 @@ class AdminHandlers:
 
     # -- records and logs --------------------------------------------------------------------------------------------
 
-    async def delete_records(self, request: request_types.DeleteRecords, _version: int, session: Session) -> Response:
+    async def delete_records(
+        self, request: request_types.DeleteRecords, _version: int, session: KafkaSession
+    ) -> Response:
         within_ms = min(max(request.timeout_ms, 1_000), DELETE_WAIT_MAX_MS)
 
         async def delete(topic: str, partition: request_types.DeleteRecordsTopicPartition) -> Response:
@@ -60,10 +62,10 @@ class AdminHandlers:
                 return response | {"error_code": topic_code(error)}
             return response | {"low_watermark": done.log_start_offset}
 
-        return {"topics": await each_partition(request.topics, "partitions", delete)}
+        return {"topics": await map_partitions(request.topics, "partitions", delete)}
 
     async def describe_log_dirs(
-        self, request: request_types.DescribeLogDirs, _version: int, session: Session
+        self, request: request_types.DescribeLogDirs, _version: int, session: KafkaSession
     ) -> Response:
         """Describe this node's data directory. Tools query each node separately."""
         wanted = None
@@ -92,9 +94,11 @@ class AdminHandlers:
         }
         return {"results": [directory]}
 
-    async def offset_delete(self, request: request_types.OffsetDelete, _version: int, session: Session) -> Response:
+    async def offset_delete(
+        self, request: request_types.OffsetDelete, _version: int, session: KafkaSession
+    ) -> Response:
         topics = []
-        async for topic in paced(request.topics):
+        async for topic in iterate_with_pauses(request.topics):
             numbers = [partition.partition_index for partition in topic.partitions or ()]
             code = ErrorCode.NONE
             if numbers:
@@ -115,7 +119,7 @@ class AdminHandlers:
     # -- nodes -------------------------------------------------------------------------------------------------------
 
     async def describe_cluster(
-        self, request: request_types.DescribeCluster, _version: int, session: Session
+        self, request: request_types.DescribeCluster, _version: int, session: KafkaSession
     ) -> Response:
         if request.endpoint_type != BROKER_ENDPOINTS:
             return {

@@ -14,7 +14,7 @@ from raftmq.errors import ClusterTooOld, InvalidArgument, PermissionDenied, Unex
 from raftmq.protocols.kafka.admin import topic_configs
 from raftmq.protocols.kafka.admin.config_catalog import STORED
 from raftmq.protocols.kafka.admin.topics import default_policy, respond_each, warn_of_two_replicas
-from raftmq.protocols.kafka.session import Address, Response, Session
+from raftmq.protocols.kafka.session import Address, KafkaSession, Response
 from raftmq.protocols.kafka.share import share_configs
 from raftmq.protocols.kafka.share.share_store import ShareGroupStore
 from raftmq.protocols.kafka.wire.errors import ErrorCode, share_group_error
@@ -58,9 +58,9 @@ class ConfigHandlers:
         self._protocol = "PLAINTEXT" if config.cluster.tls is None else "SSL"
 
     async def describe_configs(
-        self, request: request_types.DescribeConfigs, _version: int, session: Session
+        self, request: request_types.DescribeConfigs, _version: int, session: KafkaSession
     ) -> Response:
-        def shown(config: dict[str, Any]) -> Response:
+        def format_config(config: dict[str, Any]) -> Response:
             if request.include_synonyms:
                 config["synonyms"] = [config | {"source": config["config_source"]}]
             return config if request.include_documentation else config | {"documentation": None}
@@ -68,12 +68,12 @@ class ConfigHandlers:
         async def describe(resource: request_types.DescribeConfigsResource) -> Response:
             wanted = resource.configuration_keys
             configs = await self._configs_of(resource, session)
-            return {"configs": [shown(config) for config in configs if not wanted or config["name"] in wanted]}
+            return {"configs": [format_config(config) for config in configs if not wanted or config["name"] in wanted]}
 
         return {"results": await _respond_each(request.resources, describe)}
 
     async def _configs_of(
-        self, resource: request_types.DescribeConfigsResource, session: Session
+        self, resource: request_types.DescribeConfigsResource, session: KafkaSession
     ) -> list[dict[str, Any]]:
         """Return the configs of a resource. Raise InvalidArgument if its type has none."""
         if resource.resource_type == TOPIC:
@@ -90,9 +90,11 @@ class ConfigHandlers:
             )
         host, port = self._address_of(self._node) or ("", 0)
         listener = {"advertised.listeners": f"{self._protocol}://{host}:{port}"}
-        return [topic_configs.fixed(name, value) for name, value in {**self._configs, **listener}.items()]
+        return [topic_configs.read_only_config(name, value) for name, value in {**self._configs, **listener}.items()]
 
-    async def alter_configs(self, request: request_types.AlterConfigs, _version: int, session: Session) -> Response:
+    async def alter_configs(
+        self, request: request_types.AlterConfigs, _version: int, session: KafkaSession
+    ) -> Response:
         """Handle AlterConfigs. As in Kafka, the Kafka configs that the request omits return to their defaults.
 
         Settings that only raftmq has stay, because the client does not know them. So do the retention and size limits
@@ -112,19 +114,22 @@ class ConfigHandlers:
         return await _alter_each(request, session, changes_of, group_changes_of, self._share_groups)
 
     async def incremental_alter_configs(
-        self, request: request_types.IncrementalAlterConfigs, _version: int, session: Session
+        self, request: request_types.IncrementalAlterConfigs, _version: int, session: KafkaSession
     ) -> Response:
         def changes_of(resource: request_types.IncrementalAlterConfigsResource, topic: broker_pb2.TopicInfo) -> Changes:
             present = {config["name"]: config["value"] for config in topic_configs.describe(topic)}
-            return {config.name: _changed(config, present.get(config.name, "")) for config in resource.configs or ()}
+            return {
+                config.name: _value_after_change(config, present.get(config.name, ""))
+                for config in resource.configs or ()
+            }
 
         def group_changes_of(resource: request_types.IncrementalAlterConfigsResource) -> Changes:
-            return {config.name: _changed(config, "") for config in resource.configs or ()}
+            return {config.name: _value_after_change(config, "") for config in resource.configs or ()}
 
         return await _alter_each(request, session, changes_of, group_changes_of, self._share_groups)
 
 
-def _changed(config: request_types.IncrementalAlterConfigsResourceConfig, present: str) -> str | None:
+def _value_after_change(config: request_types.IncrementalAlterConfigsResourceConfig, present: str) -> str | None:
     """Return the value of a config after an incremental change, or None for its default."""
     operation = config.config_operation
     if operation in (ConfigOperation.SET, ConfigOperation.DELETE):
@@ -140,7 +145,7 @@ def _changed(config: request_types.IncrementalAlterConfigsResourceConfig, presen
 
 async def _alter_each(
     request: request_types.AlterConfigs | request_types.IncrementalAlterConfigs,
-    session: Session,
+    session: KafkaSession,
     changes_of: Callable[[Any, broker_pb2.TopicInfo], Changes],
     group_changes_of: Callable[[Any], Changes],
     share_groups: ShareGroupStore,
@@ -209,7 +214,7 @@ async def _respond_each(resources: Sequence[Any], work: Callable[[Any], Awaitabl
     return await respond_each(resources, _RESOURCE, respond)
 
 
-async def _topic(name: str, session: Session) -> broker_pb2.TopicInfo:
+async def _topic(name: str, session: KafkaSession) -> broker_pb2.TopicInfo:
     return (await session.call(rpc_methods.DESCRIBE_TOPIC, admin_pb2.DescribeTopicRequest(name=name))).topic
 
 

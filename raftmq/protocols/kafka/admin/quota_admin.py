@@ -17,8 +17,8 @@ from raftmq.core.metadata.quota import DEFAULT, RATE_MAX, is_client_id
 from raftmq.errors import InvalidArgument, NotFound, RaftmqError
 from raftmq.node.broker.auth_service import CATCH_UP_MS
 from raftmq.node.broker.metadata_view import MetadataView
-from raftmq.node.scheduling.scheduler import paced
-from raftmq.protocols.kafka.session import Response, Session
+from raftmq.node.scheduling.scheduler import iterate_with_pauses
+from raftmq.protocols.kafka.session import KafkaSession, Response
 from raftmq.protocols.kafka.wire.errors import admin_error
 from raftmq.v1 import admin_pb2
 
@@ -40,7 +40,7 @@ class QuotaHandlers:
         self._view = view
 
     async def describe_client_quotas(
-        self, request: request_types.DescribeClientQuotas, _version: int, session: Session
+        self, request: request_types.DescribeClientQuotas, _version: int, session: KafkaSession
     ) -> Response:
         try:
             quotas = await self._quotas(session)
@@ -65,12 +65,12 @@ class QuotaHandlers:
         return {"entries": entries}
 
     async def alter_client_quotas(
-        self, request: request_types.AlterClientQuotas, _version: int, session: Session
+        self, request: request_types.AlterClientQuotas, _version: int, session: KafkaSession
     ) -> Response:
         """Handle AlterClientQuotas: change the rates that each entry names, and keep the quota's other limits."""
         results: list[Response] = []
         quotas: dict[str, admin_pb2.Quota] | None = None
-        async for entry in paced(request.entries or ()):
+        async for entry in iterate_with_pauses(request.entries or ()):
             entity = [{"entity_type": part.entity_type, "entity_name": part.entity_name} for part in entry.entity or ()]
             try:
                 session.authorize(rpc_methods.SET_QUOTA, admin_pb2.SetQuotaRequest())
@@ -78,7 +78,7 @@ class QuotaHandlers:
                 name = _name_of(entry.entity or (), _entity_types(session), is_set=is_set)
                 if quotas is None:
                     quotas = await self._quotas(session)
-                quota = _changed(quotas.get(name) or admin_pb2.Quota(client_id=name), entry.ops or ())
+                quota = _apply_quota_changes(quotas.get(name) or admin_pb2.Quota(client_id=name), entry.ops or ())
                 if not request.validate_only:
                     await _store(quota, session)
                     quotas[name] = quota
@@ -88,14 +88,14 @@ class QuotaHandlers:
                 results.append({"entity": entity})
         return {"entries": results}
 
-    async def _quotas(self, session: Session) -> dict[str, admin_pb2.Quota]:
+    async def _quotas(self, session: KafkaSession) -> dict[str, admin_pb2.Quota]:
         """Return all quotas by name, including those just set through another node."""
         await self._view.controller.catch_up(CATCH_UP_MS)
         listed = await session.call(rpc_methods.LIST_QUOTAS, admin_pb2.ListQuotasRequest())
         return {quota.client_id: quota for quota in listed.quotas}
 
 
-def _entity_types(session: Session) -> tuple[str, ...]:
+def _entity_types(session: KafkaSession) -> tuple[str, ...]:
     """Return the Kafka quota entity types (user or client id) that this cluster supports, with the usual one first."""
     return (CLIENT_ID, USER) if session.calls.authorizer is None else (USER,)
 
@@ -121,7 +121,9 @@ def _name_of(
     return name or DEFAULT
 
 
-def _changed(quota: admin_pb2.Quota, changes: Sequence[request_types.AlterClientQuotasEntryOp]) -> admin_pb2.Quota:
+def _apply_quota_changes(
+    quota: admin_pb2.Quota, changes: Sequence[request_types.AlterClientQuotasEntryOp]
+) -> admin_pb2.Quota:
     """Return a copy of the quota with the changes applied. Raises InvalidArgument."""
     changed = admin_pb2.Quota()
     changed.CopyFrom(quota)
@@ -136,7 +138,7 @@ def _changed(quota: admin_pb2.Quota, changes: Sequence[request_types.AlterClient
     return changed
 
 
-async def _store(quota: admin_pb2.Quota, session: Session) -> None:
+async def _store(quota: admin_pb2.Quota, session: KafkaSession) -> None:
     """Set the quota, or delete it if it has no limits left, so that the default quota applies again."""
     if quota.produce_bytes_per_s or quota.fetch_bytes_per_s or quota.requests_per_s:
         await session.call(rpc_methods.SET_QUOTA, admin_pb2.SetQuotaRequest(quota=quota), retry=True)

@@ -16,8 +16,8 @@ from raftmq.core.metadata.image import PartitionRecord
 from raftmq.errors import PreconditionFailed, RaftmqError, UnknownNode
 from raftmq.node.broker.auth_service import CATCH_UP_MS
 from raftmq.node.broker.metadata_view import MetadataView
-from raftmq.protocols.kafka.each_partition import each_partition
-from raftmq.protocols.kafka.session import Response, Session
+from raftmq.protocols.kafka.each_partition import map_partitions
+from raftmq.protocols.kafka.session import KafkaSession, Response
 from raftmq.protocols.kafka.wire.errors import ErrorCode, admin_error
 from raftmq.v1 import cluster_pb2
 
@@ -32,7 +32,7 @@ class ReassignmentHandlers:
         self._controller = view.controller
 
     async def alter_partition_reassignments(
-        self, request: request_types.AlterPartitionReassignments, _version: int, session: Session
+        self, request: request_types.AlterPartitionReassignments, _version: int, session: KafkaSession
     ) -> Response:
         try:
             session.authorize(rpc_methods.MOVE_REPLICA, cluster_pb2.MoveReplicaRequest())
@@ -46,18 +46,18 @@ class ReassignmentHandlers:
 
         return {
             "allow_replication_factor_change": request.allow_replication_factor_change,
-            "responses": await each_partition(request.topics, "partitions", alter),
+            "responses": await map_partitions(request.topics, "partitions", alter),
         }
 
     async def _alter(
         self,
         name: str,
         wanted: request_types.AlterPartitionReassignmentsTopicPartition,
-        session: Session,
+        session: KafkaSession,
         *,
         may_resize: bool,
     ) -> Response:
-        topic = self._controller.image.topics.get(name) if name and session.sees(Resource.TOPIC, name) else None
+        topic = self._controller.image.topics.get(name) if name and session.may_see(Resource.TOPIC, name) else None
         if topic is None or not 0 <= wanted.partition_index < len(topic.partitions):
             return _error(ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, "there is no such topic or partition")
         partition = topic.partitions[wanted.partition_index]
@@ -70,7 +70,7 @@ class ReassignmentHandlers:
         except RaftmqError as error:
             return admin_error(error)
 
-    async def _cancel(self, partition: PartitionRecord, session: Session) -> Response:
+    async def _cancel(self, partition: PartitionRecord, session: KafkaSession) -> Response:
         if partition.move is None:
             return _error(ErrorCode.NO_REASSIGNMENT_IN_PROGRESS, "no replica of this partition is being moved")
         number = partition.move.operation
@@ -85,7 +85,7 @@ class ReassignmentHandlers:
         return {}
 
     async def list_partition_reassignments(
-        self, request: request_types.ListPartitionReassignments, _version: int, session: Session
+        self, request: request_types.ListPartitionReassignments, _version: int, session: KafkaSession
     ) -> Response:
         """List the replica moves in progress, including those of drains and balancing."""
         try:
@@ -97,13 +97,13 @@ class ReassignmentHandlers:
         moving: dict[str, list[Response]] = {}
         for topic, partition in self._controller.image.partitions():
             is_wanted = request.topics is None or (topic.name, partition.partition) in wanted
-            if partition.move is not None and is_wanted and session.sees(Resource.TOPIC, topic.name):
+            if partition.move is not None and is_wanted and session.may_see(Resource.TOPIC, topic.name):
                 moving.setdefault(topic.name, []).append(_reassignment(partition))
         return {"topics": [{"name": name, "partitions": partitions} for name, partitions in sorted(moving.items())]}
 
 
 async def _move(
-    topic: str, partition: PartitionRecord, nodes: Sequence[int], session: Session, *, may_resize: bool
+    topic: str, partition: PartitionRecord, nodes: Sequence[int], session: KafkaSession, *, may_resize: bool
 ) -> Response:
     """Start reassigning a partition's replicas to `nodes`, unless they are already there or are being moved there."""
     wanted = set(nodes)

@@ -13,8 +13,8 @@ from raftmq.common.auth.scram import verifier_of_salted_password
 from raftmq.errors import InvalidArgument, NotFound, RaftmqError
 from raftmq.node.broker.auth_service import CATCH_UP_MS
 from raftmq.node.broker.metadata_view import MetadataView
-from raftmq.node.scheduling.scheduler import paced
-from raftmq.protocols.kafka.session import Response, Session
+from raftmq.node.scheduling.scheduler import iterate_with_pauses
+from raftmq.protocols.kafka.session import KafkaSession, Response
 from raftmq.protocols.kafka.wire.errors import ErrorCode, admin_error
 from raftmq.v1 import access_pb2
 
@@ -33,7 +33,7 @@ class ScramHandlers:
         self._view = view
 
     async def describe_user_scram_credentials(
-        self, request: request_types.DescribeUserScramCredentials, _version: int, session: Session
+        self, request: request_types.DescribeUserScramCredentials, _version: int, session: KafkaSession
     ) -> Response:
         await self._view.controller.catch_up(CATCH_UP_MS)
         try:
@@ -54,7 +54,7 @@ class ScramHandlers:
         return {"results": [{"user": name, **credentials_by_user.get(name, _NO_CREDENTIALS)} for name in names]}
 
     async def alter_user_scram_credentials(
-        self, request: request_types.AlterUserScramCredentials, _version: int, session: Session
+        self, request: request_types.AlterUserScramCredentials, _version: int, session: KafkaSession
     ) -> Response:
         """Apply all changes to one user atomically, and report the outcome for each user."""
         changes: dict[str, tuple[list[int], list[request_types.AlterUserScramCredentialsUpsertion]]] = {}
@@ -64,7 +64,7 @@ class ScramHandlers:
             changes.setdefault(upsertion.name, ([], []))[1].append(upsertion)
         results = [
             {"user": name, **await _alter(name, deleted, upserted, session)}
-            async for name, (deleted, upserted) in paced(changes.items())
+            async for name, (deleted, upserted) in iterate_with_pauses(changes.items())
         ]
         return {"results": results}
 
@@ -73,7 +73,7 @@ async def _alter(
     name: str,
     deleted: Sequence[int],
     upserted: Sequence[request_types.AlterUserScramCredentialsUpsertion],
-    session: Session,
+    session: KafkaSession,
 ) -> Response:
     mechanisms = [*deleted, *(upsertion.mechanism for upsertion in upserted)]
     if not _MECHANISMS.keys() >= set(mechanisms):

@@ -35,7 +35,7 @@ from raftmq.protocols.kafka.admin.config_catalog import (
     ConfigSource,
     ConfigType,
 )
-from raftmq.protocols.kafka.session import Session
+from raftmq.protocols.kafka.session import KafkaSession
 from raftmq.settings import TOPIC_SETTINGS
 from raftmq.v1 import admin_pb2, broker_pb2
 
@@ -83,7 +83,7 @@ _DEFAULT_POLICY = TopicPolicy()
 
 
 @lru_cache(1_000)
-def kept(text: str) -> Mapping[str, str]:
+def parse_kafka_settings(text: str) -> Mapping[str, str]:
     """Parse the "name=value" pairs in `TopicSettings.kafka_settings`, where a topic stores the Kafka configs that
     raftmq's settings cannot express.
     """
@@ -93,14 +93,14 @@ def kept(text: str) -> Mapping[str, str]:
 
 def has_time_of_append(kafka_settings: str) -> bool:
     """Return whether the topic uses LogAppendTime instead of the producer's timestamps."""
-    return kept(kafka_settings).get(TIMESTAMP_TYPE) == LOG_APPEND_TIME
+    return parse_kafka_settings(kafka_settings).get(TIMESTAMP_TYPE) == LOG_APPEND_TIME
 
 
 def timestamp_ahead_ms(kafka_settings: str) -> int:
     """Return the maximum number of milliseconds by which a record's timestamp is expected to be ahead of its append
     time, according to the topic's Kafka configs.
     """
-    text = kept(kafka_settings).get(TIMESTAMP_AHEAD, "")
+    text = parse_kafka_settings(kafka_settings).get(TIMESTAMP_AHEAD, "")
     return int(text if text.isdecimal() else STORED[TIMESTAMP_AHEAD].default or 0)
 
 
@@ -124,33 +124,35 @@ def read(configs: Iterable[tuple[str, str | None]], replicas: int, before: str =
     raises InvalidArgument, which names it.
     """
     wanted = dict(configs)
-    stored = dict(kept(before))
-    if (policy := wanted.get(CLEANUP)) is not None and _policy(policy) != "delete":
+    stored = dict(parse_kafka_settings(before))
+    if (policy := wanted.get(CLEANUP)) is not None and _parse_cleanup_policy(policy) != "delete":
         for name in OF_COMPACTION:
-            if name in stored and not _is_default(name, _value(name, stored[name], replicas)):
+            if name in stored and not _is_default(name, _to_setting_value(name, stored[name], replicas)):
                 wanted.setdefault(name, stored[name])  # it may have been stored before it could take effect
     settings: dict[str, Value] = {}
     for name, given in wanted.items():
         stored.pop(name, None)
         if given is None:
             if name in NAMES or name in _OWN:  # as in Kafka, deleting an unknown config is not an error
-                settings[_setting(name).name] = _setting(name).default
+                settings[_find_setting(name).name] = _find_setting(name).default
             continue
         text = ",".join(list_items(given)) if is_list(name) else given.strip()
         if name in STORED:
-            stored[name] = _checked(name, text)
+            stored[name] = _validate_text_config(name, text)
             continue
-        value = settings[_setting(name).name] = _value(name, text, replicas)
+        value = settings[_find_setting(name).name] = _to_setting_value(name, text, replicas)
         # The default of a setting with `zero_is_default` depends on the cluster, so its value proves nothing.
-        if name in NAMES and (_is_default(name, value) or _setting(name).zero_is_default or _text(name, value) != text):
+        if name in NAMES and (
+            _is_default(name, value) or _find_setting(name).zero_is_default or _format_value(name, value) != text
+        ):
             stored[name] = text
     # On its own, a change of `min_in_sync_replicas` would drop the stored value.
-    if stored != kept(before) or (MIN_IN_SYNC in wanted and MIN_IN_SYNC in stored):
+    if stored != parse_kafka_settings(before) or (MIN_IN_SYNC in wanted and MIN_IN_SYNC in stored):
         settings["kafka_settings"] = " ".join(f"{name}={value}" for name, value in sorted(stored.items()))
     return settings
 
 
-def _checked(name: str, text: str) -> str:
+def _validate_text_config(name: str, text: str) -> str:
     """Validate and normalize the value of a Kafka topic config that has no raftmq setting and is stored as text."""
     if not re.fullmatch(STORED[name].pattern, text):
         raise InvalidArgument(f"{text[:50]!r} is not a valid value for the topic config {name}")
@@ -160,10 +162,10 @@ def _checked(name: str, text: str) -> str:
 
 
 def _is_default(name: str, value: Value) -> bool:
-    return value == _setting(name).default
+    return value == _find_setting(name).default
 
 
-def _setting(name: str) -> Setting:
+def _find_setting(name: str) -> Setting:
     if name in NAMES:
         return TOPIC_SETTINGS[NAMES[name]]
     if name not in _OWN:
@@ -172,14 +174,14 @@ def _setting(name: str) -> Setting:
     return _OWN[name]
 
 
-def _value(name: str, text: str, replicas: int) -> Value:
+def _to_setting_value(name: str, text: str, replicas: int) -> Value:
     """Convert a Kafka config to the value of a raftmq setting. A number that Kafka accepts is clamped to the setting's
     range."""
-    setting = _setting(name)
+    setting = _find_setting(name)
     if name == CLEANUP:
-        return _policy(text)
+        return _parse_cleanup_policy(text)
     if name == DIRTY_RATIO:
-        return _percent(text)
+        return _parse_percent(text)
     if name == TIERED:
         if text.lower() not in ("true", "false"):
             raise InvalidArgument(f"{TIERED} must be true or false, not {text[:50]!r}")
@@ -204,14 +206,14 @@ def _value(name: str, text: str, replicas: int) -> Value:
     return min(max(number, setting.low), setting.high)
 
 
-def _policy(text: str) -> str:
+def _parse_cleanup_policy(text: str) -> str:
     policy = _POLICIES.get(",".join(sorted(list_items(text))))
     if policy is None:
         raise InvalidArgument(f"{CLEANUP} must be delete, compact or both, not {text[:50]!r}")
     return policy
 
 
-def _percent(text: str) -> int:
+def _parse_percent(text: str) -> int:
     try:
         share = float(text)
     except ValueError:
@@ -221,7 +223,7 @@ def _percent(text: str) -> int:
     return round(share * 100)
 
 
-def _text(name: str, value: Value) -> str:
+def _format_value(name: str, value: Value) -> str:
     """Format a setting's value as Kafka does."""
     if name == CLEANUP:
         return next(text for text, policy in _POLICIES.items() if policy == value)
@@ -242,7 +244,7 @@ _Change = TypeVar("_Change", admin_pb2.CreateTopicRequest, admin_pb2.AlterTopicR
 
 
 async def write(
-    session: Session, method: Method[_Change, ResponseT], request: _Change, within_ms: int = CALL_MS
+    session: KafkaSession, method: Method[_Change, ResponseT], request: _Change, within_ms: int = CALL_MS
 ) -> ResponseT:
     """Send the broker a request that creates a topic or changes its settings.
 
@@ -276,16 +278,16 @@ def describe(topic: broker_pb2.TopicInfo, policy: TopicPolicy = _DEFAULT_POLICY)
     A config counts as the topic's own if a Kafka client has set it, or if it differs from the default in `policy`.
     """
     entries: list[dict[str, Any]] = []
-    settings: Mapping[str, Value] = TOPIC_SETTINGS.given(topic, strict=False)
-    stored = kept(topic.kafka_settings)
+    settings: Mapping[str, Value] = TOPIC_SETTINGS.explicit_values(topic, strict=False)
+    stored = parse_kafka_settings(topic.kafka_settings)
     for name in (*NAMES, *_OWN):
-        setting = _setting(name)
+        setting = _find_setting(name)
         value = settings.get(setting.name, setting.default)
         if name in stored and _matches_setting(name, stored[name], value, topic):
             text = stored[name]
             is_own = True
         else:
-            text = _text(name, value) if name in NAMES else setting.text(value)
+            text = _format_value(name, value) if name in NAMES else setting.text(value)
             is_own = value not in (setting.default, getattr(policy, setting.name, None))
             is_own &= not (name == MIN_IN_SYNC and value == majority(topic.replication_factor))
         kind = _TYPES.get(name, ConfigType.LONG) if name in NAMES else ConfigType.STRING
@@ -308,12 +310,12 @@ def _matches_setting(name: str, requested: str, value: Value, topic: broker_pb2.
     if name in OF_COMPACTION and _is_default(name, value) and topic.cleanup_policy <= broker_pb2.CLEANUP_POLICY_DELETE:
         return True  # it takes effect when the topic becomes compacted
     try:
-        return value == _value(name, requested, topic.replication_factor)
+        return value == _to_setting_value(name, requested, topic.replication_factor)
     except InvalidArgument:  # gRPC clients can write anything into `kafka_settings`
         return False
 
 
-def fixed(name: str, value: str) -> dict[str, Any]:
+def read_only_config(name: str, value: str) -> dict[str, Any]:
     """Return a read-only config entry."""
     source = {"read_only": True, "config_source": ConfigSource.NODE, "config_type": ConfigType.STRING}
     return {"name": name, "value": value, **source}

@@ -21,10 +21,10 @@ from raftmq.core.metadata.topics import TopicPolicy
 from raftmq.core.records.kafka_batch import EPOCH_MAX
 from raftmq.errors import AlreadyExists, InvalidArgument, PreconditionFailed, RaftmqError, UnknownTopic
 from raftmq.node.broker.admin import SIDE_BY_SIDE
-from raftmq.node.scheduling.scheduler import paced
+from raftmq.node.scheduling.scheduler import iterate_with_pauses
 from raftmq.protocols.kafka.admin import topic_configs
 from raftmq.protocols.kafka.authorized_operations import authorized_operations
-from raftmq.protocols.kafka.session import Address, Response, Session
+from raftmq.protocols.kafka.session import Address, KafkaSession, Response
 from raftmq.protocols.kafka.wire.errors import ErrorCode, code_of
 from raftmq.settings import TOPIC_SETTINGS
 from raftmq.v1 import admin_pb2, broker_pb2
@@ -57,29 +57,29 @@ class TopicHandlers:
         self._policy = policy
         self._creates = creates
 
-    async def metadata(self, request: request_types.Metadata, version: int, session: Session) -> Response:
+    async def metadata(self, request: request_types.Metadata, version: int, session: KafkaSession) -> Response:
         wants_all = request.topics is None or (version == 0 and not request.topics)
         cluster_metadata = await metadata_of(session, None if wants_all else _names(request.topics or (), session))
         by_name = {topic.name: topic for topic in cluster_metadata.topics if not topic.internal}
         brokers = brokers_of(cluster_metadata, self._address_of)
         reached = {broker["node_id"] for broker in brokers}
 
-        def described(topic: broker_pb2.TopicInfo) -> Response:
+        def describe_topic(topic: broker_pb2.TopicInfo) -> Response:
             requested = request.include_topic_authorized_operations
             operations = authorized_operations(session, Resource.TOPIC, topic.name, requested=requested)
             return {**_topic(topic, reached), "topic_authorized_operations": operations}
 
         if wants_all:
-            topics = [described(topic) async for topic in paced(by_name.values())]
+            topics = [describe_topic(topic) async for topic in iterate_with_pauses(by_name.values())]
         else:
             by_id = {_uuid(topic): topic for topic in by_name.values()}
             topics = []
-            async for wanted in paced(request.topics):
+            async for wanted in iterate_with_pauses(request.topics):
                 existing_topic = by_name.get(wanted.name) if wanted.name is not None else by_id.get(wanted.topic_id)
                 if existing_topic is not None:
-                    topics.append(described(existing_topic))
+                    topics.append(describe_topic(existing_topic))
                 else:
-                    code = await self._missing(wanted.name, request.allow_auto_topic_creation, session)
+                    code = await self._create_or_report_missing(wanted.name, request.allow_auto_topic_creation, session)
                     topics.append({"error_code": code, "name": wanted.name or "", "topic_id": wanted.topic_id})
         return {
             "brokers": brokers,
@@ -91,7 +91,7 @@ class TopicHandlers:
             ),
         }
 
-    async def _missing(self, name: str | None, may_create: bool, session: Session) -> ErrorCode:
+    async def _create_or_report_missing(self, name: str | None, may_create: bool, session: KafkaSession) -> ErrorCode:
         """Return the error code for a missing topic, after creating it if that is enabled."""
         if name is None:
             return ErrorCode.UNKNOWN_TOPIC_ID
@@ -107,7 +107,9 @@ class TopicHandlers:
 
     # -- administration ----------------------------------------------------------------------------------------------
 
-    async def create_topics(self, request: request_types.CreateTopics, _version: int, session: Session) -> Response:
+    async def create_topics(
+        self, request: request_types.CreateTopics, _version: int, session: KafkaSession
+    ) -> Response:
         within_ms = min(max(request.timeout_ms, 1_000), CREATE_WAIT_MAX_MS)
         counts = Counter(topic.name for topic in request.topics or ())
         wanted = list({topic.name: topic for topic in request.topics or ()}.values())
@@ -129,7 +131,7 @@ class TopicHandlers:
                 raise
 
         async def create(topic: request_types.CreateTopicsTopic) -> Response:
-            creation = _creation(topic)
+            creation = _to_create_request(topic)
             creation.validate_only = request.validate_only
             configs = {config.name: config.value for config in topic.configs or ()}
             replicas = creation.replication_factor or self._policy.replication_factor
@@ -155,7 +157,7 @@ class TopicHandlers:
         return {"topics": responses}
 
     async def create_partitions(
-        self, request: request_types.CreatePartitions, _version: int, session: Session
+        self, request: request_types.CreatePartitions, _version: int, session: KafkaSession
     ) -> Response:
         within_ms = min(max(request.timeout_ms, 1_000), CREATE_WAIT_MAX_MS)
 
@@ -173,7 +175,9 @@ class TopicHandlers:
 
         return {"results": await respond_each(request.topics, ("name",), create)}
 
-    async def delete_topics(self, request: request_types.DeleteTopics, _version: int, session: Session) -> Response:
+    async def delete_topics(
+        self, request: request_types.DeleteTopics, _version: int, session: KafkaSession
+    ) -> Response:
         """Delete topics by name or, from version 6 on, by id."""
         wanted = [SimpleNamespace(name=name, topic_id=UUID(int=0)) for name in request.topic_names or ()]
         wanted += [SimpleNamespace(name=topic.name, topic_id=topic.topic_id) for topic in request.topics or ()]
@@ -213,7 +217,7 @@ def warn_of_two_replicas(topic: str, replicas: int, configs: Mapping[str, str | 
         _log.warning("a topic with two replicas tolerates no node failure", topic=topic)
 
 
-def _creation(topic: request_types.CreateTopicsTopic) -> admin_pb2.CreateTopicRequest:
+def _to_create_request(topic: request_types.CreateTopicsTopic) -> admin_pb2.CreateTopicRequest:
     """Translate a topic in Kafka's CreateTopics to raftmq's request, with its name, partition count, replication factor
     and replica assignment. This can raise InvalidArgument.
     """
@@ -245,12 +249,12 @@ def _assignments(
     ]
 
 
-def _names(topics: Iterable[request_types.MetadataTopic | SimpleNamespace], session: Session) -> list[str]:
+def _names(topics: Iterable[request_types.MetadataTopic | SimpleNamespace], session: KafkaSession) -> list[str]:
     """Return the names of the requested topics. An unknown topic id has the empty name."""
     return [session.calls.topic_name(topic.topic_id.int) if topic.name is None else topic.name for topic in topics]
 
 
-async def metadata_of(session: Session, topics: Sequence[str] | None = ()) -> broker_pb2.GetMetadataResponse:
+async def metadata_of(session: KafkaSession, topics: Sequence[str] | None = ()) -> broker_pb2.GetMetadataResponse:
     """Return the nodes and the named topics as this node knows them, or all topics for None.
 
     Wait while it knows no live node, as during a cluster start, because a client that gets an empty broker list asks
@@ -301,7 +305,7 @@ async def respond_each(
     While there is no controller, the code is NOT_CONTROLLER, which Java clients retry.
     """
     responses: list[Response] = []
-    async for item in paced(items):
+    async for item in iterate_with_pauses(items):
         try:
             response = await work(item)
         except RaftmqError as error:

@@ -15,10 +15,10 @@ from raftmq.core.records.kafka_batch import SEQUENCES
 from raftmq.errors import InvalidArgument, RaftmqError, UnknownTransaction
 from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.partition.leader.transactions import TransactionEnd
-from raftmq.node.scheduling.scheduler import paced
+from raftmq.node.scheduling.scheduler import iterate_with_pauses
 from raftmq.protocols.kafka.admin.topics import topic_code
-from raftmq.protocols.kafka.each_partition import each_partition
-from raftmq.protocols.kafka.session import Response, Session
+from raftmq.protocols.kafka.each_partition import map_partitions
+from raftmq.protocols.kafka.session import KafkaSession, Response
 from raftmq.protocols.kafka.wire.errors import ErrorCode, code_of, transaction_code
 from raftmq.v1 import broker_pb2, transactions_pb2
 
@@ -54,7 +54,7 @@ class TransactionToolHandlers:
     # -- inspecting --------------------------------------------------------------------------------------------------
 
     async def describe_producers(
-        self, request: request_types.DescribeProducers, _version: int, session: Session
+        self, request: request_types.DescribeProducers, _version: int, session: KafkaSession
     ) -> Response:
         async def describe(topic: str, index: int) -> Response:
             try:
@@ -63,10 +63,10 @@ class TransactionToolHandlers:
                 return {"partition_index": index, "error_code": topic_code(error), "error_message": error.message}
             return {"partition_index": index, "active_producers": producers}
 
-        return {"topics": await each_partition(request.topics, "partition_indexes", describe)}
+        return {"topics": await map_partitions(request.topics, "partition_indexes", describe)}
 
     async def list_transactions(
-        self, request: request_types.ListTransactions, _version: int, session: Session
+        self, request: request_types.ListTransactions, _version: int, session: KafkaSession
     ) -> Response:
         """List the transactions that this node coordinates. Tools query every node."""
         unknown = [name for name in request.state_filters or () if name not in STATES]
@@ -74,10 +74,10 @@ class TransactionToolHandlers:
         listings: list[transactions_pb2.TransactionListing] = []
         try:
             session.authorize(rpc_methods.LIST_TRANSACTIONS, transactions_pb2.ListTransactionsRequest())
-            for number in self._coordinated() if wanted or not unknown else ():
+            for number in self._coordinated_partitions() if wanted or not unknown else ():
                 query = transactions_pb2.ListTransactionsRequest(coordinator=number, states=wanted)
                 listings += (await session.call(rpc_methods.LIST_TRANSACTIONS, query)).transactions
-            listings = await _chosen(listings, request)
+            listings = await _filter_transactions(listings, request)
         except InvalidArgument:
             return {"error_code": ErrorCode.INVALID_REGULAR_EXPRESSION}
         except RaftmqError as error:
@@ -97,7 +97,7 @@ class TransactionToolHandlers:
             ],
         }
 
-    def _coordinated(self) -> Iterator[int]:
+    def _coordinated_partitions(self) -> Iterator[int]:
         """Yield the partitions of the internal transactions topic that this node leads."""
         topic = self._view.image.topics.get(TRANSACTIONS_TOPIC)
         for partition in () if topic is None else topic.partitions:
@@ -105,13 +105,13 @@ class TransactionToolHandlers:
                 yield partition.partition
 
     async def describe_transactions(
-        self, request: request_types.DescribeTransactions, _version: int, session: Session
+        self, request: request_types.DescribeTransactions, _version: int, session: KafkaSession
     ) -> Response:
         states: list[Response] = []
-        async for name in paced(request.transactional_ids):
+        async for name in iterate_with_pauses(request.transactional_ids):
             query = transactions_pb2.DescribeTransactionRequest(id=name)
             try:
-                state = _described(await session.call(rpc_methods.DESCRIBE_TRANSACTION, query))
+                state = _describe_transaction(await session.call(rpc_methods.DESCRIBE_TRANSACTION, query))
             except UnknownTransaction:
                 state = {"error_code": ErrorCode.TRANSACTIONAL_ID_NOT_FOUND}
             except RaftmqError as error:
@@ -122,27 +122,27 @@ class TransactionToolHandlers:
     # -- aborting ----------------------------------------------------------------------------------------------------
 
     async def write_txn_markers(
-        self, request: request_types.WriteTxnMarkers, _version: int, session: Session
+        self, request: request_types.WriteTxnMarkers, _version: int, session: KafkaSession
     ) -> Response:
         """Abort transactions that an operator has found hanging in a partition."""
         return {
             "markers": [
                 {"producer_id": marker.producer_id, "topics": await self._abort(marker, session)}
-                async for marker in paced(request.markers)
+                async for marker in iterate_with_pauses(request.markers)
             ]
         }
 
-    async def _abort(self, marker: request_types.WriteTxnMarkersMarker, session: Session) -> list[Response]:
+    async def _abort(self, marker: request_types.WriteTxnMarkersMarker, session: KafkaSession) -> list[Response]:
         code = await _abort_through_coordinator(marker, session)
 
         async def end(topic: str, index: int) -> Response:
             ended = await self._abort_in_partition(marker, topic, index, session) if code is None else code
             return {"partition_index": index, "error_code": ended}
 
-        return await each_partition(marker.topics, "partition_indexes", end)
+        return await map_partitions(marker.topics, "partition_indexes", end)
 
     async def _abort_in_partition(
-        self, marker: request_types.WriteTxnMarkersMarker, topic: str, index: int, session: Session
+        self, marker: request_types.WriteTxnMarkersMarker, topic: str, index: int, session: KafkaSession
     ) -> ErrorCode:
         """Abort a transaction directly in a partition, without going through its coordinator.
 
@@ -160,13 +160,17 @@ class TransactionToolHandlers:
                 )
                 _log.warning("hanging transaction aborted", topic=topic, partition=index, producer=end.producer_id)
                 abort = self._view.local_partitions.end_transaction(group, end, END_WITHIN_MS)
-                await session.audited(rpc_methods.ABORT_TRANSACTION, transactions_pb2.AbortTransactionRequest(), abort)
+                await session.with_audit(
+                    rpc_methods.ABORT_TRANSACTION, transactions_pb2.AbortTransactionRequest(), abort
+                )
         except RaftmqError as error:
             return topic_code(error)
         return ErrorCode.NONE
 
 
-async def _abort_through_coordinator(marker: request_types.WriteTxnMarkersMarker, session: Session) -> ErrorCode | None:
+async def _abort_through_coordinator(
+    marker: request_types.WriteTxnMarkersMarker, session: KafkaSession
+) -> ErrorCode | None:
     """Abort the transaction that a WriteTxnMarkers entry names, by asking its coordinator, and return the error code.
     Return None if no coordinator has that transaction open.
     """
@@ -189,7 +193,7 @@ async def _abort_through_coordinator(marker: request_types.WriteTxnMarkersMarker
     return None
 
 
-async def _producers(session: Session, topic: str, index: int, only: int = 0) -> AsyncIterator[dict[str, Any]]:
+async def _producers(session: KafkaSession, topic: str, index: int, only: int = 0) -> AsyncIterator[dict[str, Any]]:
     """Yield the producer states of a partition, or only that of one producer. This can raise RaftmqError."""
     query = broker_pb2.DescribeProducersRequest(topic=topic, partitions=[index], producer_id=only, page_size=PAGE)
     while True:
@@ -211,7 +215,7 @@ def _producer(info: broker_pb2.ProducerInfo) -> dict[str, Any]:
     return fields
 
 
-def _described(response: transactions_pb2.DescribeTransactionResponse) -> dict[str, Any]:
+def _describe_transaction(response: transactions_pb2.DescribeTransactionResponse) -> dict[str, Any]:
     listing = response.transaction
     topics: dict[str, list[int]] = {}
     for partition in response.partitions:
@@ -228,7 +232,7 @@ def _described(response: transactions_pb2.DescribeTransactionResponse) -> dict[s
     )
 
 
-async def _chosen(
+async def _filter_transactions(
     listings: Sequence[transactions_pb2.TransactionListing], request: request_types.ListTransactions
 ) -> list[transactions_pb2.TransactionListing]:
     """Filter transactions by the producer ids, duration and id pattern of a ListTransactions request.
@@ -246,7 +250,7 @@ async def _chosen(
     producers = set(request.producer_id_filters or ())
     return [
         listing
-        async for listing in paced(listings)
+        async for listing in iterate_with_pauses(listings)
         if (not producers or listing.producer_id in producers)
         and (request.duration_filter < 0 or listing.open_for.ToMilliseconds() > request.duration_filter)
         and (pattern is None or pattern.matches(listing.id))

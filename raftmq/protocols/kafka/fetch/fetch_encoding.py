@@ -12,7 +12,7 @@ from typing import NamedTuple
 from raftmq.core.records import kafka_batch
 from raftmq.core.records.batch import FLAG_CONTROL, open_record_set
 from raftmq.node.io_interfaces import BatchRow
-from raftmq.node.partition.partition_reader import Fetched
+from raftmq.node.partition.partition_reader import FetchResult
 from raftmq.node.scheduling.memory_budget import Reservation
 from raftmq.node.scheduling.scheduler import collect_wait_s, must_pause, pause
 from raftmq.v1 import types_pb2
@@ -29,31 +29,31 @@ Pieces = tuple[bytes, ...]
 class Readout(NamedTuple):
     """The result of reading a partition, with the bytes to send for each of its batches."""
 
-    fetched: Fetched
+    fetched: FetchResult
     encoded: list[Pieces]
 
 
 class Encoder:
     """Encodes batches without yielding, until it has done `WORK_AT_ONCE`."""
 
-    __slots__ = ("_left",)
+    __slots__ = ("_work_left",)
 
     def __init__(self) -> None:
-        self._left = WORK_AT_ONCE
+        self._work_left = WORK_AT_ONCE
 
-    def encode(self, fetched: Fetched, *, by_log: bool) -> Readout | None:
+    def encode(self, fetched: FetchResult, *, by_log: bool) -> Readout | None:
         """Return the encoded batches, or None if they take too much work. Raises CorruptBatch."""
-        if len(fetched.batches) > self._left:
+        if len(fetched.batches) > self._work_left:
             return None
         batches = list(_with_headers(fetched.batches))
-        work = sum(_work(header, by_log) for _, header in batches)
-        if work > self._left:
+        work = sum(_conversion_cost(header, by_log) for _, header in batches)
+        if work > self._work_left:
             return None
-        self._left -= work
+        self._work_left -= work
         return Readout(fetched, [_encode(row, header, by_log) for row, header in batches])
 
 
-async def encode_paced(fetched: Fetched, max_bytes: int, memory: Reservation, *, by_log: bool) -> Readout:
+async def encode_paced(fetched: FetchResult, max_bytes: int, memory: Reservation, *, by_log: bool) -> Readout:
     """Encode at least one batch, and more while time and memory allow, up to about `max_bytes`. `by_log` stamps the
     records with LogAppendTime. `memory` is left with the size of the result. Raises CorruptBatch.
     """
@@ -86,7 +86,7 @@ def _with_headers(rows: Sequence[BatchRow]) -> Iterator[tuple[BatchRow, types_pb
     return ((row, types_pb2.BatchHeader.FromString(row.header)) for row in rows)
 
 
-def _work(header: types_pb2.BatchHeader, by_log: bool) -> int:
+def _conversion_cost(header: types_pb2.BatchHeader, by_log: bool) -> int:
     if header.codec != types_pb2.CODEC_KAFKA:
         return 1 + header.count + header.raw_size // 1024
     return 1 + header.raw_size // (16 * 1024) if by_log else 1  # a copy and a checksum

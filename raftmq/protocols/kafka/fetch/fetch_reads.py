@@ -69,12 +69,12 @@ class BackgroundReads:
 
     def start(self, key: ReadKey, work: Coroutine[Any, Any, Readout], max_bytes: int, memory: Reservation) -> Read:
         read = Read(asyncio.create_task(work, name="kafka-read"), max_bytes, memory)
-        read.task.add_done_callback(partial(self._finished, key, read))
+        read.task.add_done_callback(partial(self._on_read_done, key, read))
         self._reads[key] = read
         self._bytes += max_bytes
         return read
 
-    def _finished(self, key: ReadKey, read: Read, task: asyncio.Task[Readout]) -> None:
+    def _on_read_done(self, key: ReadKey, read: Read, task: asyncio.Task[Readout]) -> None:
         if task.cancelled() or task.exception() is not None or self.get(key) is not read:
             read.memory.release()
         if self.get(key) is not read:

@@ -15,7 +15,7 @@ from itertools import islice
 from typing import TYPE_CHECKING
 
 from raftmq.common.ids import GroupId
-from raftmq.node.broker.dispatch.client_activity import Source
+from raftmq.node.broker.dispatch.client_activity import ConsumedSource
 from raftmq.node.partition.partition_reader import Offsets
 from raftmq.node.scheduling.memory_budget import MemoryBudget, Purpose
 from raftmq.protocols.kafka.wire.errors import ErrorCode
@@ -58,7 +58,7 @@ class FetchPartition:
     def __init__(self, topic: str, index: int) -> None:
         self.topic = topic
         self.index = index
-        self.source = Source(topic, "", None, index)
+        self.source = ConsumedSource(topic, "", None, index)
         self.fetch_offset = self.max_bytes = 0
         self.reported: Offsets | None = None
         """The offsets in the last response, or None if it had an error or there was none."""
@@ -179,12 +179,12 @@ class FetchSessions:
         if growth > 0:
             self._budget.take(growth, Purpose.SESSIONS)
         else:
-            self._budget.give(-growth, Purpose.SESSIONS)
+            self._budget.release(-growth, Purpose.SESSIONS)
 
     def _make_room(self, slots: int, size: int, partitions: int, now_s: float) -> bool:
         """Evict sessions in favour of one with this many partitions, if that frees enough. Return whether it fits."""
         budget = self._budget
-        bytes_max = min(BYTES_MAX, budget.allowed // BUDGET_SHARE)
+        bytes_max = min(BYTES_MAX, budget.allowed_bytes // BUDGET_SHARE)
         slots = len(self._sessions) + slots - SESSIONS_MAX
         size = self.bytes + size - bytes_max
         evicted: list[FetchSession] = []

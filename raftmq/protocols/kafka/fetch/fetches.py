@@ -31,7 +31,7 @@ from raftmq.node.broker.fetch import MAX_BYTES_MAX
 from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.io_interfaces import BatchRow
 from raftmq.node.partition.local_partitions import LocalPartitions
-from raftmq.node.partition.partition_reader import Fetched, Visibility
+from raftmq.node.partition.partition_reader import FetchResult, Visibility
 from raftmq.node.scheduling.memory_budget import Purpose, Reservation
 from raftmq.protocols.kafka.admin.topic_configs import has_time_of_append
 from raftmq.protocols.kafka.fetch.fetch_encoding import Encoder, Readout, encode_paced
@@ -46,9 +46,9 @@ from raftmq.protocols.kafka.fetch.fetch_sessions import (
     update,
 )
 from raftmq.protocols.kafka.fetch.offset_lookups import READ_COMMITTED
-from raftmq.protocols.kafka.session import Response, Session
+from raftmq.protocols.kafka.session import KafkaSession, Response
 from raftmq.protocols.kafka.shared_timers import SharedTimers
-from raftmq.protocols.kafka.wire.errors import ErrorCode, reading_code
+from raftmq.protocols.kafka.wire.errors import ErrorCode, fetch_error_code
 from raftmq.v1 import broker_pb2
 
 if TYPE_CHECKING:
@@ -75,7 +75,7 @@ class FetchHandler:
         self._timers = SharedTimers()
         self.sessions = FetchSessions(view.local_partitions.budget)
 
-    async def fetch(self, request: request_types.Fetch, _version: int, session: Session) -> Response:
+    async def fetch(self, request: request_types.Fetch, _version: int, session: KafkaSession) -> Response:
         if is_metered := session.is_metered:
             await session.charge_request(_FETCH, 0)
         now_s = asyncio.get_running_loop().time()
@@ -95,7 +95,7 @@ class FetchHandler:
         return {"session_id": 0 if cached is None else cached.id, "responses": responses}
 
     def _begin_full(
-        self, request: request_types.Fetch, session: Session, now_s: float
+        self, request: request_types.Fetch, session: KafkaSession, now_s: float
     ) -> tuple[Partitions, FetchSession | None]:
         """Return the partitions of a full fetch, and its new fetch session if it gets one."""
         wants_session = request.session_epoch == INITIAL_EPOCH
@@ -152,7 +152,12 @@ class _Fetch:
     """One request in flight."""
 
     def __init__(
-        self, view: MetadataView, session: Session, request: request_types.Fetch, partitions: Partitions, now_s: float
+        self,
+        view: MetadataView,
+        session: KafkaSession,
+        request: request_types.Fetch,
+        partitions: Partitions,
+        now_s: float,
     ) -> None:
         self.size = 0
         """The bytes of records in the response."""
@@ -163,7 +168,7 @@ class _Fetch:
         self._is_committed = request.isolation_level == READ_COMMITTED
         self._sight = Visibility.DECIDED if self._is_committed else Visibility.ALL
         self._memory = Reservation(self._local.budget, Purpose.RESPONSES)
-        self._max_bytes = self._memory.affordable(min(max(request.max_bytes, 1), MAX_BYTES_MAX))
+        self._max_bytes = self._memory.affordable_bytes(min(max(request.max_bytes, 1), MAX_BYTES_MAX))
         self._min_bytes = min(max(request.min_bytes, 1), self._max_bytes)
         self._began_s = now_s
         self._wait_s = min(max(request.max_wait_ms, 0), WAIT_MAX_MS) / 1000
@@ -197,12 +202,12 @@ class _Fetch:
         activity = session.activity
         delivered = 0
         for name in topics:
-            readers.came(name)
+            readers.note_reader_joined(name)
         try:
             if session.reads:
                 session.reads.keep_only({(partition.group, partition.fetch_offset) for partition in readable})
             for partition in readable:
-                self._look(partition)
+                self._check_partition(partition)
             if activity is not None:
                 activity.begin_fetch([partition.source for partition in readable if not partition.error])
             if (deadline := self._deadline()) is not None:
@@ -221,7 +226,7 @@ class _Fetch:
             for read in self._reading.values():
                 read.notify = None
             for name in topics:
-                readers.went(name)
+                readers.note_reader_left(name)
             if activity is not None:
                 activity.end_fetch(delivered)
 
@@ -269,11 +274,11 @@ class _Fetch:
         if partition not in self._records:  # otherwise the next request reports it
             if not partition.error:
                 self._session.counts.add(_FETCH.path, error.reason)
-            partition.error = reading_code(error)
+            partition.error = fetch_error_code(error)
 
     # -- reading -----------------------------------------------------------------------------------------------------
 
-    def _look(self, partition: FetchPartition) -> None:
+    def _check_partition(self, partition: FetchPartition) -> None:
         """Compare a partition's offsets with the client's position, and read what is new."""
         records = self._records.get(partition)
         offset = Offset(partition.fetch_offset) if records is None else records.next_offset
@@ -372,7 +377,7 @@ class _Fetch:
         if records.next_offset < (bounds.last_stable_offset if self._is_committed else bounds.high_watermark):
             self._is_due = True
         elif self.size < self._min_bytes:
-            self._look(partition)
+            self._check_partition(partition)
 
     # -- waiting -----------------------------------------------------------------------------------------------------
 
@@ -393,7 +398,7 @@ class _Fetch:
         loop = asyncio.get_running_loop()
         authorizer = self._session.calls.authorizer
         if authorizer is not None:
-            authorizer.on_rules_changed[self._rules_changed] = None
+            authorizer.on_rules_changed[self._on_rules_changed] = None
         try:
             while True:
                 if deadline != self._timer_s:
@@ -404,14 +409,14 @@ class _Fetch:
                 self._wakeup = loop.create_future()
                 await self._wakeup
                 if self._changed or self._queued:
-                    self._look_at_changes()
+                    self._check_changed_partitions()
                 if self._is_over or (until := self._deadline()) is None:
                     return
                 deadline = until
         finally:
             self._stop_timer(timers)
             if authorizer is not None:
-                del authorizer.on_rules_changed[self._rules_changed]
+                del authorizer.on_rules_changed[self._on_rules_changed]
             for partition, number in self._watches.items():
                 self._local.unwatch(partition.group, number)
 
@@ -427,7 +432,7 @@ class _Fetch:
             self._watches[partition] = self._local.watch(partition.group, offset, self._sight, changed)
         self._idle.clear()
 
-    def _look_at_changes(self) -> None:
+    def _check_changed_partitions(self) -> None:
         changed = self._changed
         self._changed = []
         for partition in changed:
@@ -436,7 +441,7 @@ class _Fetch:
             if (read := self._reading.pop(partition, None)) is not None:
                 read.notify = None
             if not partition.error:
-                self._look(partition)
+                self._check_partition(partition)
         queued = self._queued
         self._queued = []
         for position, partition in enumerate(queued):
@@ -444,13 +449,13 @@ class _Fetch:
                 self._queued += queued[position:]
                 break
             if not partition.error:
-                self._look(partition)
+                self._check_partition(partition)
 
     def _note_change(self, partition: FetchPartition, _is_leader: bool = True) -> None:
         self._changed.append(partition)
         self._wake()
 
-    def _rules_changed(self) -> None:
+    def _on_rules_changed(self) -> None:
         self._check_topics()
         self._wake()
 
@@ -498,7 +503,7 @@ class _Fetch:
 
 
 async def _read_in_background(
-    local: LocalPartitions, key: ReadKey, max_bytes: int, fetched: Fetched | None, by_log: bool, memory: Reservation
+    local: LocalPartitions, key: ReadKey, max_bytes: int, fetched: FetchResult | None, by_log: bool, memory: Reservation
 ) -> Readout:
     """Read a partition unless its batches are already `fetched`, and encode them. Raises RaftmqError."""
     if fetched is None:

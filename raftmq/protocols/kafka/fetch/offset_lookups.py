@@ -15,10 +15,10 @@ from raftmq.node.io_interfaces import BatchRow
 from raftmq.node.partition.partition_reader import Visibility
 from raftmq.protocols.client_context import CALL_MS
 from raftmq.protocols.kafka.admin.topic_configs import has_time_of_append, timestamp_ahead_ms
-from raftmq.protocols.kafka.each_partition import each_partition
+from raftmq.protocols.kafka.each_partition import map_partitions
 from raftmq.protocols.kafka.fetch.timestamp_search import NewestRecords, TimeIndexes, first_since, last_batch
-from raftmq.protocols.kafka.session import Response, Session
-from raftmq.protocols.kafka.wire.errors import ErrorCode, reading_code
+from raftmq.protocols.kafka.session import KafkaSession, Response
+from raftmq.protocols.kafka.wire.errors import ErrorCode, fetch_error_code
 from raftmq.v1 import broker_pb2
 
 if TYPE_CHECKING:
@@ -39,7 +39,7 @@ class OffsetLookups:
         self._newest = NewestRecords()
         self._indexes = TimeIndexes()
 
-    async def list_offsets(self, request: request_types.ListOffsets, _version: int, session: Session) -> Response:
+    async def list_offsets(self, request: request_types.ListOffsets, _version: int, session: KafkaSession) -> Response:
         is_committed = request.isolation_level == READ_COMMITTED
 
         async def lookup(topic: str, partition: request_types.ListOffsetsTopicPartition) -> Response:
@@ -57,12 +57,12 @@ class OffsetLookups:
                     return response | {"offset": bounds.high_watermark if at == LATEST else bounds.log_start_offset}
                 offset_and_time = await self._find(topic, bounds, at)
             except RaftmqError as error:
-                return {"partition_index": index, "error_code": reading_code(error)}
+                return {"partition_index": index, "error_code": fetch_error_code(error)}
             if offset_and_time is None or offset_and_time[0] >= bounds.high_watermark:
                 return response
             return response | {"offset": offset_and_time[0], "timestamp": offset_and_time[1]}
 
-        return {"topics": await each_partition(request.topics, "partitions", lookup)}
+        return {"topics": await map_partitions(request.topics, "partitions", lookup)}
 
     async def _find(self, topic: str, bounds: broker_pb2.PartitionOffsets, at_ms: int) -> tuple[Offset, int] | None:
         """Find a record by timestamp for ListOffsets, and return its offset and timestamp, or None if there is none.
@@ -97,7 +97,7 @@ class OffsetLookups:
             raise DeadlineExceeded("the search for an offset by timestamp timed out") from None
 
     async def offset_for_leader_epoch(
-        self, request: request_types.OffsetForLeaderEpoch, _version: int, session: Session
+        self, request: request_types.OffsetForLeaderEpoch, _version: int, session: KafkaSession
     ) -> Response:
         """Handle OffsetForLeaderEpoch by returning the high watermark as the end offset of any requested epoch.
 
@@ -110,7 +110,7 @@ class OffsetLookups:
                 wanted = broker_pb2.ListOffsetsRequest(topic=topic, partitions=[index])
                 (bounds,) = (await session.call(rpc_methods.LIST_OFFSETS, wanted)).partitions
             except RaftmqError as error:
-                return {"partition": index, "error_code": reading_code(error)}
+                return {"partition": index, "error_code": fetch_error_code(error)}
             return {"partition": index, "leader_epoch": partition.leader_epoch, "end_offset": bounds.high_watermark}
 
-        return {"topics": await each_partition(request.topics, "partitions", lookup, name="topic")}
+        return {"topics": await map_partitions(request.topics, "partitions", lookup, name="topic")}

@@ -191,16 +191,16 @@ class NewestRecords:
     """
 
     def __init__(self) -> None:
-        self._known: dict[GroupId, _Newest] = {}
+        self._by_group: dict[GroupId, _Newest] = {}
 
     async def find(self, partition: GroupId, read: Read, start: Offset, end: Offset) -> tuple[Offset, int] | None:
         """Return the offset and timestamp of the first record with the highest timestamp in [`start`, `end`), or
         None."""
-        cached = self._known.get(partition)
+        cached = self._by_group.get(partition)
         if is_new := cached is None or cached.begin < start:  # the newest one is deleted, or may be
-            if len(self._known) >= PARTITIONS_MAX:
-                self._known.clear()
-            cached = self._known[partition] = _Newest(start)
+            if len(self._by_group) >= PARTITIONS_MAX:
+                self._by_group.clear()
+            cached = self._by_group[partition] = _Newest(start)
         while cached.scanned_until < end and (batches := await read(cached.scanned_until, AT_ONCE_BYTES)):
             for batch in batches:
                 if (time_ms := _latest_ms(batch)) > cached.time_ms:
@@ -214,7 +214,7 @@ class NewestRecords:
         ]
         newest = max(times, key=lambda offset_and_time: (offset_and_time[1], -offset_and_time[0]), default=None)
         if not is_new and (newest is None or newest[1] < cached.time_ms):  # replaced by a record with an earlier time
-            del self._known[partition]
+            del self._by_group[partition]
             return await self.find(partition, read, start, end)
         return newest
 

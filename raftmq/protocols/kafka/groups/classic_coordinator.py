@@ -26,7 +26,7 @@ from raftmq.errors import RaftmqError, UnknownMember
 from raftmq.node.background_tasks import BackgroundTasks, log_bug
 from raftmq.protocols.kafka.groups.classic_group import ClassicGroup, ClassicMember, State, from_log, to_log
 from raftmq.protocols.kafka.groups.group_coordinators import GroupCoordinators, GroupName, authorized_member
-from raftmq.protocols.kafka.session import Response, Session
+from raftmq.protocols.kafka.session import KafkaSession, Response
 from raftmq.protocols.kafka.wire.errors import ErrorCode, GroupError, coordinator_code
 
 if TYPE_CHECKING:
@@ -60,7 +60,7 @@ class GroupHandlers:
 
         Call this periodically.
         """
-        self._paused = {key: until for key, until in self._paused.items() if until > _now()}
+        self._paused = {key: until for key, until in self._paused.items() if until > _loop_time()}
         for group in self._coordinators.local.led_groups():
             name = GroupName(group.name)
             if group.classic is not None and name not in self._groups:
@@ -72,7 +72,7 @@ class GroupHandlers:
             timer.cancel()
         self._clearing.cancel()
 
-    def loaded(self, name: GroupName) -> ClassicGroup | None:
+    def find_loaded_group(self, name: GroupName) -> ClassicGroup | None:
         """Return the state of a classic consumer group, or None if this node is not its coordinator."""
         try:
             return self.group(name)
@@ -94,11 +94,11 @@ class GroupHandlers:
         if cached_group is not None and cached_group.term == term:
             return cached_group
         self.forget(name)
-        logged_group = self._coordinators.known(name)
+        logged_group = self._coordinators.find_group(name)
         group = (
             ClassicGroup()
             if logged_group is None or logged_group.classic is None
-            else from_log(logged_group.classic, _now())
+            else from_log(logged_group.classic, _loop_time())
         )
         group.term = term
         if joins or group.members:
@@ -129,8 +129,8 @@ class GroupHandlers:
             self._clearing.spawn(self._clear(name, group))
 
     def _advance(self, name: GroupName) -> None:
-        self._groups[name].advance(_now(), self._coordinators.extension_s)
-        self._watch(name, _now() + RECHECK_S)
+        self._groups[name].advance(_loop_time(), self._coordinators.extension_s)
+        self._watch(name, _loop_time() + RECHECK_S)
 
     def check_committer(
         self, name: GroupName, request: request_types.OffsetCommit | request_types.TxnOffsetCommit, *, is_member: bool
@@ -138,7 +138,9 @@ class GroupHandlers:
         """Raise GroupError if the sender of an OffsetCommit may not commit now."""
         group = self.group(name)
         if is_member:
-            group.member(request.member_id, request.group_instance_id, request.generation_id).last_seen_at = _now()
+            group.member(
+                request.member_id, request.group_instance_id, request.generation_id
+            ).last_seen_at = _loop_time()
             if group.state is State.SYNCING:
                 raise GroupError(ErrorCode.REBALANCE_IN_PROGRESS)
         elif group.members:
@@ -161,7 +163,7 @@ class GroupHandlers:
         if self._coordinators.image.cluster_version < KAFKA:
             return
         members = to_log(group)
-        logged_group = self._coordinators.known(name)
+        logged_group = self._coordinators.find_group(name)
         if members != (None if logged_group is None else logged_group.classic):
             await self._coordinators.change(name, SetClassic(members))
 
@@ -172,7 +174,7 @@ class GroupHandlers:
         stopped, and its partitions would be idle until its session expires. This can raise GroupError and RaftmqError.
         """
         group = self.group(name)
-        if group.protocol_type == CONSUMER_PROTOCOL and group.supersede(instance_id, _now()):
+        if group.protocol_type == CONSUMER_PROTOCOL and group.supersede(instance_id, _loop_time()):
             try:
                 if not group.members:
                     await self._save(name, group)
@@ -181,10 +183,10 @@ class GroupHandlers:
 
     def note_pause(self, name: GroupName, member: Member) -> None:
         """Note that a static KIP-848 member has stopped, so that a classic successor does not wait for it."""
-        self._paused[name, member.member_id] = _now() + member.session_timeout_ms / 1000
+        self._paused[name, member.member_id] = _loop_time() + member.session_timeout_ms / 1000
 
     async def _remove_predecessor(self, name: GroupName, instance_id: str) -> None:
-        logged_group = self._coordinators.known(name)
+        logged_group = self._coordinators.find_group(name)
         for member in [] if logged_group is None else list(logged_group.members.values()):
             if member.instance_id == instance_id and (name, member.member_id) in self._paused:
                 with suppress(UnknownMember):
@@ -192,19 +194,19 @@ class GroupHandlers:
 
     # -- membership --------------------------------------------------------------------------------------------------
 
-    async def join_group(self, request: request_types.JoinGroup, version: int, session: Session) -> Response:
+    async def join_group(self, request: request_types.JoinGroup, version: int, session: KafkaSession) -> Response:
         try:
             if request.session_timeout_ms not in SESSION_MS:
                 raise GroupError(ErrorCode.INVALID_SESSION_TIMEOUT)
             name = authorized_member(request.group_id, session)
-            if share_group(self._coordinators.image, name).exists and self._coordinators.known(name) is None:
+            if share_group(self._coordinators.image, name).exists and self._coordinators.find_group(name) is None:
                 raise GroupError(ErrorCode.INCONSISTENT_GROUP_PROTOCOL)
         except (GroupError, RaftmqError) as error:
             return {"error_code": coordinator_code(error), "member_id": request.member_id}
         return await self._join(name, request, version, session)
 
     async def _join(
-        self, name: GroupName, request: request_types.JoinGroup, version: int, session: Session
+        self, name: GroupName, request: request_types.JoinGroup, version: int, session: KafkaSession
     ) -> Response:
         member_id = request.member_id
         try:
@@ -213,7 +215,7 @@ class GroupHandlers:
             session_s = request.session_timeout_ms / 1000
             if not member_id:
                 member_id = f"{_STRANGE.sub('_', session.client_id)[:100] or 'member'}-{secrets.token_hex(16)}"
-                group.promise(member_id, _now(), session_s)
+                group.reserve_member_id(member_id, _loop_time(), session_s)
                 if version >= 4 and request.group_instance_id is None:
                     raise GroupError(ErrorCode.MEMBER_ID_REQUIRED)
             rebalance_ms = request.rebalance_timeout_ms
@@ -225,10 +227,10 @@ class GroupHandlers:
                 session_s=session_s,
                 rebalance_s=(request.session_timeout_ms if rebalance_ms < 0 else min(rebalance_ms, 3_600_000)) / 1000,
                 protocols={protocol.name: protocol.metadata for protocol in request.protocols or ()},
-                last_seen_at=_now(),
+                last_seen_at=_loop_time(),
                 user=session.quota_principal,
             )
-            joining = group.join(member, request.protocol_type, _now())
+            joining = group.join(member, request.protocol_type, _loop_time())
             self._watch(name)
             joined = await joining
             self._watch(name)
@@ -256,7 +258,7 @@ class GroupHandlers:
         """
         if request.group_instance_id and request.protocol_type == CONSUMER_PROTOCOL:
             await self._remove_predecessor(name, request.group_instance_id)
-        logged_group = self._coordinators.known(name)
+        logged_group = self._coordinators.find_group(name)
         if logged_group is None or not logged_group.members:
             return
         self.forget(name)  # the other members may have overtaken a first rebalance, which can no longer be stored
@@ -267,14 +269,16 @@ class GroupHandlers:
         await asyncio.sleep(SWITCH_PAUSE_S)
         raise GroupError(ErrorCode.COORDINATOR_LOAD_IN_PROGRESS)
 
-    async def sync_group(self, request: request_types.SyncGroup, _version: int, session: Session) -> Response:
+    async def sync_group(self, request: request_types.SyncGroup, _version: int, session: KafkaSession) -> Response:
         shares = {share.member_id: share.assignment for share in request.assignments or ()}
         try:
             name = authorized_member(request.group_id, session)
             group = self.group(name)
-            syncing = group.sync(request.member_id, request.group_instance_id, request.generation_id, shares, _now())
+            syncing = group.sync(
+                request.member_id, request.group_instance_id, request.generation_id, shares, _loop_time()
+            )
             if group.state is State.STABLE and not syncing.done():
-                await self._keep(name, group)
+                await self._store_assignment(name, group)
             self._watch(name)
             return {"assignment": await syncing}
         except (GroupError, RaftmqError) as error:
@@ -282,19 +286,19 @@ class GroupHandlers:
             is_new = code is ErrorCode.COORDINATOR_LOAD_IN_PROGRESS  # a new coordinator does not know this rebalance
             return {"error_code": ErrorCode.REBALANCE_IN_PROGRESS if is_new else code}
 
-    async def _keep(self, name: GroupName, group: ClassicGroup) -> None:
+    async def _store_assignment(self, name: GroupName, group: ClassicGroup) -> None:
         """Write the group's partition assignment to the coordinator's log, and then send it to the waiting members."""
         generation = group.generation
         try:
             await self._save(name, group)
         except (RaftmqError, GroupError):
             if group.generation == generation and group.state is State.STABLE:
-                group.begin(_now())
+                group.begin(_loop_time())
             return
         if group.generation == generation and group.state is State.STABLE:
             group.release()
 
-    async def heartbeat(self, request: request_types.Heartbeat, version: int, session: Session) -> Response:
+    async def heartbeat(self, request: request_types.Heartbeat, version: int, session: KafkaSession) -> Response:
         try:
             name = authorized_member(request.group_id, session)
             if version == 0:
@@ -303,7 +307,7 @@ class GroupHandlers:
                 # clients keep looking, and kafkajs must be sent away before this node closes its port.
                 await self._coordinators.wait_for_election(name)
             group = self.group(name)
-            group.heartbeat(request.member_id, request.group_instance_id, request.generation_id, _now())
+            group.heartbeat(request.member_id, request.group_instance_id, request.generation_id, _loop_time())
         except (GroupError, RaftmqError) as error:
             code = coordinator_code(error)
             if code is not ErrorCode.COORDINATOR_LOAD_IN_PROGRESS:
@@ -311,7 +315,7 @@ class GroupHandlers:
             # Kafka also succeeds here, because clients treat any error as the end of their membership.
         return {}
 
-    async def leave_group(self, request: request_types.LeaveGroup, version: int, session: Session) -> Response:
+    async def leave_group(self, request: request_types.LeaveGroup, version: int, session: KafkaSession) -> Response:
         leaving = request.members or ()
         if version < 3:
             leaving = [SimpleNamespace(member_id=request.member_id, group_instance_id=None)]
@@ -325,7 +329,7 @@ class GroupHandlers:
                     "group_instance_id": member.group_instance_id,
                 }
                 try:
-                    group.leave(member.member_id, member.group_instance_id, _now())
+                    group.leave(member.member_id, member.group_instance_id, _loop_time())
                 except GroupError as error:
                     response["error_code"] = error.code
                 members.append(response)
@@ -339,5 +343,5 @@ class GroupHandlers:
         return {"members": members} if version >= 3 else {"error_code": members[0].get("error_code", 0)}
 
 
-def _now() -> float:
+def _loop_time() -> float:
     return asyncio.get_running_loop().time()

@@ -102,7 +102,7 @@ class ClassicGroup:
 
     # -- requests ----------------------------------------------------------------------------------------------------
 
-    def promise(self, member_id: str, now: float, session_s: float) -> None:
+    def reserve_member_id(self, member_id: str, now: float, session_s: float) -> None:
         """Reserve a newly issued member id, so that the client can join with it within `session_s` seconds.
 
         The client is not a member yet, so a lost response does not leave a stale member in the group.
@@ -117,21 +117,21 @@ class ClassicGroup:
         if existing_member is None and member.instance_id is not None:
             if member.member_id in self._superseded:
                 raise GroupError(ErrorCode.FENCED_INSTANCE_ID)
-            existing_member = self._of_instance(member.instance_id)
+            existing_member = self._static_member(member.instance_id)
         if existing_member is None and member.member_id not in self._promised and member.instance_id is None:
             raise GroupError(ErrorCode.UNKNOWN_MEMBER_ID)
         others = [other for other in self.members.values() if other is not existing_member]
-        if not member.protocols or (others and not self._agrees(member, protocol_type, others)):
+        if not member.protocols or (others and not self._is_compatible(member, protocol_type, others)):
             raise GroupError(ErrorCode.INCONSISTENT_GROUP_PROTOCOL)
         self._promised.pop(member.member_id, None)
         response: asyncio.Future[JoinResult] = asyncio.get_running_loop().create_future()
         if (
             existing_member is not None
             and protocol_type == self.protocol_type
-            and self._goes_on(existing_member, member)
+            and self._can_rejoin_without_rebalance(existing_member, member)
         ):
             self._replace(existing_member, member)
-            response.set_result(self._joined(member, as_leader=existing_member.member_id == member.member_id))
+            response.set_result(self._join_result(member, as_leader=existing_member.member_id == member.member_id))
             return response
         if existing_member is not None:
             self._end(existing_member, GroupError(ErrorCode.FENCED_INSTANCE_ID))
@@ -180,7 +180,7 @@ class ClassicGroup:
     def leave(self, member_id: str, instance_id: str | None, now: float) -> None:
         """Remove a member. Raise GroupError if it is unknown."""
         if instance_id is not None and not member_id:  # an operator removes a static member by its name
-            member = self._of_instance(instance_id)
+            member = self._static_member(instance_id)
         else:
             member = self.members.get(member_id)
         if member is None:
@@ -191,7 +191,7 @@ class ClassicGroup:
 
     def supersede(self, instance_id: str, now: float) -> bool:
         """Remove and fence the static member with this instance id, and return whether there was one."""
-        if (member := self._of_instance(instance_id)) is not None:
+        if (member := self._static_member(instance_id)) is not None:
             self._superseded.append(member.member_id)
             self._end(member, GroupError(ErrorCode.FENCED_INSTANCE_ID))
             self._remove([member], now)
@@ -201,7 +201,7 @@ class ClassicGroup:
         """Return the member that sent a request. Raise GroupError unless it belongs to the current generation."""
         member = self.members.get(member_id)
         if member is None:
-            is_replaced = instance_id is not None and self._of_instance(instance_id) is not None
+            is_replaced = instance_id is not None and self._static_member(instance_id) is not None
             is_replaced |= member_id in self._superseded
             raise GroupError(ErrorCode.FENCED_INSTANCE_ID if is_replaced else ErrorCode.UNKNOWN_MEMBER_ID)
         if generation != self.generation:
@@ -219,7 +219,9 @@ class ClassicGroup:
         """Return the time of the consumer group's next session or rebalance timeout, or None if there is none.
         ``advance`` must be called then.
         """
-        ends = [member.last_seen_at + member.session_s for member in self.members.values() if not self._waits(member)]
+        ends = [
+            member.last_seen_at + member.session_s for member in self.members.values() if not self._is_waiting(member)
+        ]
         ends += self._promised.values()
         if self.state is State.JOINING:
             ends.append(self._join_until)
@@ -231,7 +233,7 @@ class ClassicGroup:
         silent = [
             member
             for member in self.members.values()
-            if not self._waits(member)
+            if not self._is_waiting(member)
             and member.is_overdue(member.last_seen_at, member.last_seen_at + member.session_s, now, extension)
         ]
         if silent:
@@ -251,18 +253,18 @@ class ClassicGroup:
     # -- internals ---------------------------------------------------------------------------------------------------
 
     @staticmethod
-    def _waits(member: ClassicMember) -> bool:
+    def _is_waiting(member: ClassicMember) -> bool:
         return member.joined is not None or member.synced is not None
 
-    def _of_instance(self, instance_id: str) -> ClassicMember | None:
+    def _static_member(self, instance_id: str) -> ClassicMember | None:
         return next((member for member in self.members.values() if member.instance_id == instance_id), None)
 
-    def _agrees(self, member: ClassicMember, protocol_type: str, others: Sequence[ClassicMember]) -> bool:
+    def _is_compatible(self, member: ClassicMember, protocol_type: str, others: Sequence[ClassicMember]) -> bool:
         if protocol_type != self.protocol_type:
             return False
         return any(all(name in other.protocols for other in others) for name in member.protocols)
 
-    def _goes_on(self, existing_member: ClassicMember, member: ClassicMember) -> bool:
+    def _can_rejoin_without_rebalance(self, existing_member: ClassicMember, member: ClassicMember) -> bool:
         """Return whether a known member can rejoin without a rebalance.
 
         This is possible only for a member that repeats a JoinGroup whose response was lost, or for a restarted static
@@ -349,9 +351,9 @@ class ClassicGroup:
             member.joined = None
             member.last_seen_at = now
             if response is not None and not response.done():
-                response.set_result(self._joined(member, as_leader=True))
+                response.set_result(self._join_result(member, as_leader=True))
 
-    def _joined(self, member: ClassicMember, *, as_leader: bool) -> JoinResult:
+    def _join_result(self, member: ClassicMember, *, as_leader: bool) -> JoinResult:
         """Build a member's JoinGroup result.
 
         If `as_leader` is false, a restarted leader must keep its assignment. It is not named as the leader then, which

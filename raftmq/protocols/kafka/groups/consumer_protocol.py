@@ -40,7 +40,7 @@ from raftmq.errors import (
 from raftmq.node.scheduling.scheduler import pause
 from raftmq.protocols.kafka.groups.classic_coordinator import SWITCH_PAUSE_S, GroupHandlers
 from raftmq.protocols.kafka.groups.group_coordinators import GroupCoordinators, authorized_member
-from raftmq.protocols.kafka.session import Response, Session
+from raftmq.protocols.kafka.session import KafkaSession, Response
 from raftmq.protocols.kafka.wire.errors import ErrorCode, GroupError, coordinator_code
 from raftmq.v1 import groups_pb2
 
@@ -102,7 +102,7 @@ class MemberHandlers:
         self._clients = {key: client for key, client in self._clients.items() if client.last_seen_at >= since}
 
     async def heartbeat(
-        self, request: request_types.ConsumerGroupHeartbeat, _version: int, session: Session
+        self, request: request_types.ConsumerGroupHeartbeat, _version: int, session: KafkaSession
     ) -> Response:
         """Handle a heartbeat, with which a member joins, gets its assignment, confirms revocations or leaves."""
         member_id = request.member_id or secrets.token_hex(16)  # before version 1, the coordinator may choose it
@@ -110,25 +110,25 @@ class MemberHandlers:
             name = authorized_member(request.group_id, session)
             if request.member_epoch == 0 and request.instance_id:
                 await self._classic_groups.supersede(name, request.instance_id)
-            group = self._coordinators.known(name)
+            group = self._coordinators.find_group(name)
             if request.member_epoch == PAUSE:  # it keeps its partitions until its session expires
                 if group is not None and member_id in group.members:
                     self._classic_groups.note_pause(name, group.members[member_id])
                 return {"member_id": member_id, "member_epoch": PAUSE}
-            client = self._client(request, member_id, session)
+            client = self._merge_client_state(request, member_id, session)
             if request.member_epoch == 0 and group is not None and group.classic is not None:
                 return await _wait_for(group.classic)
-            beat = _translated(request, member_id, group, client, session)
+            beat = _to_heartbeat_request(request, member_id, group, client, session)
             is_new = not (request.subscribed_topic_names is None and request.subscribed_topic_regex is None)
             if is_new or client.pattern or (request.member_epoch == 0 and client.names):
-                beat.topics.extend(await self._subscribed(client, session, request.group_id))
+                beat.topics.extend(await self._subscribed_topics(client, session, request.group_id))
             response = await session.call(rpc_methods.HEARTBEAT, beat, CALL_MS, patient=False)
         except GroupError as error:
             return _error_response(error.code)
         except RaftmqError as error:
             if type(error) is PreconditionFailed and (classic := self._classic(request.group_id, session)):
                 return await _wait_for(classic)  # they took the group while this join was being replicated
-            return _error_response(_code(error), error.message)
+            return _error_response(_heartbeat_error_code(error), error.message)
         if request.member_epoch == LEAVE:
             self._clients.pop((request.group_id, member_id), None)
             return {"member_id": member_id, "member_epoch": LEAVE}
@@ -144,13 +144,15 @@ class MemberHandlers:
             },
         }
 
-    def _classic(self, group: str, session: Session) -> ClassicMembers | None:
+    def _classic(self, group: str, session: KafkaSession) -> ClassicMembers | None:
         with suppress(GroupError, RaftmqError):
-            logged_group = self._coordinators.known(authorized_member(group, session))
+            logged_group = self._coordinators.find_group(authorized_member(group, session))
             return None if logged_group is None else logged_group.classic
         return None
 
-    def _client(self, request: request_types.ConsumerGroupHeartbeat, member_id: str, session: Session) -> _Client:
+    def _merge_client_state(
+        self, request: request_types.ConsumerGroupHeartbeat, member_id: str, session: KafkaSession
+    ) -> _Client:
         """Merge a heartbeat's fields into those cached from the member's earlier heartbeats, and return the result.
 
         The instance id is kept so that a replaced static member is fenced: after any other error it would rejoin and
@@ -169,19 +171,19 @@ class MemberHandlers:
         self._clients[request.group_id, member_id] = client
         return client
 
-    async def _subscribed(self, client: _Client, session: Session, group: str) -> Collection[str]:
+    async def _subscribed_topics(self, client: _Client, session: KafkaSession, group: str) -> Collection[str]:
         """Return the topics that the member named, and those that match its pattern and that it may read.
 
         Raise InvalidArgument if the pattern is invalid.
         """
         names = set(client.names)
-        for name in await self._matching(client.pattern) if client.pattern else ():
+        for name in await self._topics_matching(client.pattern) if client.pattern else ():
             with suppress(RaftmqError):
                 session.authorize(rpc_methods.HEARTBEAT, groups_pb2.HeartbeatRequest(group=group, topics=[name]))
                 names.add(name)
         return names or {NO_TOPIC}
 
-    async def _matching(self, text: str) -> Sequence[str]:
+    async def _topics_matching(self, text: str) -> Sequence[str]:
         topics = self._coordinators.image.topics
         pattern, matched_against, matched_topics = self._patterns.get(text, (None, None, ()))
         if pattern is None:
@@ -203,12 +205,12 @@ class MemberHandlers:
         return matched_topics
 
 
-def _translated(
+def _to_heartbeat_request(
     request: request_types.ConsumerGroupHeartbeat,
     member_id: str,
     group: ConsumerGroup | None,
     client: _Client,
-    session: Session,
+    session: KafkaSession,
 ) -> groups_pb2.HeartbeatRequest:
     """Translate a Kafka ConsumerGroupHeartbeat to raftmq's heartbeat request, without changing the subscribed topics.
 
@@ -220,7 +222,7 @@ def _translated(
         member_epoch=max(request.member_epoch, 0),
         instance_id=client.instance_id,
         rack=request.rack_id or "",
-        owned=_owned(request, member_id, group),
+        owned=_owned_partitions(request, member_id, group),
         leave=request.member_epoch == LEAVE,
         client_id="".join(filter(str.isprintable, session.client_id))[:250],
     )
@@ -235,7 +237,7 @@ def _translated(
     return beat
 
 
-def _owned(
+def _owned_partitions(
     request: request_types.ConsumerGroupHeartbeat, member_id: str, group: ConsumerGroup | None
 ) -> Iterable[groups_pb2.TopicPartitions]:
     """Return the partitions that the member still owns."""
@@ -247,7 +249,7 @@ def _owned(
             for partition in topic.partitions or ()
         )
     elif group is not None:
-        keys = (*group.assigned(member_id), *group.revoking(member_id))
+        keys = (*group.assigned_partitions(member_id), *group.partitions_to_revoke(member_id))
     try:
         return [
             groups_pb2.TopicPartitions(topic_id=at, partitions=numbers)
@@ -275,7 +277,7 @@ async def _wait_for(classic: ClassicMembers) -> Response:
     )
 
 
-def _code(error: RaftmqError) -> ErrorCode:
+def _heartbeat_error_code(error: RaftmqError) -> ErrorCode:
     """Map a heartbeat error to a Kafka error code that KIP-848 clients handle correctly."""
     match error:
         case NotReady(field="member_id") | StaleMember():

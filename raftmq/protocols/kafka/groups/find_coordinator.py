@@ -19,8 +19,8 @@ from raftmq.core.records.batch import partition_for_key
 from raftmq.errors import RaftmqError
 from raftmq.node.broker.groups import GROUP_NAMES
 from raftmq.node.broker.metadata_view import MetadataView
-from raftmq.node.scheduling.scheduler import paced
-from raftmq.protocols.kafka.session import Address, Response, Session
+from raftmq.node.scheduling.scheduler import iterate_with_pauses
+from raftmq.protocols.kafka.session import Address, KafkaSession, Response
 from raftmq.protocols.kafka.wire.errors import ErrorCode, coordinator_code, transaction_code
 from raftmq.v1 import groups_pb2, transactions_pb2
 
@@ -35,7 +35,7 @@ KEYS_FROM = 4
 """The first version in which a request has several keys."""
 
 
-def coordinated_at(image: MetadataImage, topic: str, name: str) -> GroupId | None:
+def coordinator_group(image: MetadataImage, topic: str, name: str) -> GroupId | None:
     """Return the Raft group that coordinates the consumer group or transactional id `name`, by hashing the name to a
     partition of the internal `topic`. Return None if that topic does not exist yet.
     """
@@ -89,7 +89,7 @@ class FindCoordinatorHandler:
         }
 
     async def find_coordinator(
-        self, request: request_types.FindCoordinator, version: int, session: Session
+        self, request: request_types.FindCoordinator, version: int, session: KafkaSession
     ) -> Response:
         """Return the node that coordinates each consumer group or transactional id in the request.
 
@@ -100,30 +100,32 @@ class FindCoordinatorHandler:
         return {
             "coordinators": [
                 {"key": key, **await self._find(request.key_type, key, session)}
-                async for key in paced(request.coordinator_keys)
+                async for key in iterate_with_pauses(request.coordinator_keys)
             ]
         }
 
-    async def _find(self, number: int, name: str, session: Session) -> Response:
+    async def _find(self, number: int, name: str, session: KafkaSession) -> Response:
         kind = self._kinds.get(number)
         if kind is None:
-            return _none(ErrorCode.INVALID_REQUEST, f"coordinator key type {number} is not supported")
+            return _no_coordinator_response(
+                ErrorCode.INVALID_REQUEST, f"coordinator key type {number} is not supported"
+            )
         if not is_group_name(name):
-            return _none(kind.bad_name, f"a name {GROUP_NAMES}")
+            return _no_coordinator_response(kind.bad_name, f"a name {GROUP_NAMES}")
         try:
-            if not (number == GROUP and session.sees(Resource.GROUP, name)):
+            if not (number == GROUP and session.may_see(Resource.GROUP, name)):
                 session.authorize(kind.method, kind.request(name))
             if kind.topic not in self._view.image.topics:
                 await kind.ensure_topic(CREATE_WITHIN_MS)
         except RaftmqError as error:
-            return _none(kind.code_of(error), error.message)
-        at = coordinated_at(self._view.image, kind.topic, name)
+            return _no_coordinator_response(kind.code_of(error), error.message)
+        at = coordinator_group(self._view.image, kind.topic, name)
         leader = None if at is None else self._view.replicas.leader_of(at)
         address = None if leader is None else self._address_of(leader[0])
         if leader is None or address is None:
-            return _none(ErrorCode.COORDINATOR_NOT_AVAILABLE, "the coordinator is being elected")
+            return _no_coordinator_response(ErrorCode.COORDINATOR_NOT_AVAILABLE, "the coordinator is being elected")
         return {"node_id": leader[0], "host": address[0], "port": address[1]}
 
 
-def _none(code: ErrorCode, message: str) -> Response:
+def _no_coordinator_response(code: ErrorCode, message: str) -> Response:
     return {"error_code": code, "error_message": message, "node_id": -1, "port": -1}

@@ -12,13 +12,13 @@ from raftmq.common.auth.acl_rules import Resource
 from raftmq.core.consumer_groups.group import ConsumerGroup
 from raftmq.core.consumer_groups.types import Assignor, TopicPartition, numbers_by_topic
 from raftmq.errors import RaftmqError, UnknownGroup
-from raftmq.node.scheduling.scheduler import paced
+from raftmq.node.scheduling.scheduler import iterate_with_pauses
 from raftmq.protocols.kafka.authorized_operations import authorized_operations
 from raftmq.protocols.kafka.groups.classic_coordinator import GroupHandlers
 from raftmq.protocols.kafka.groups.classic_group import CONSUMER_PROTOCOL, State
 from raftmq.protocols.kafka.groups.consumer_protocol import ASSIGNORS, NO_TOPIC, MemberHandlers
 from raftmq.protocols.kafka.groups.group_coordinators import GroupCoordinators, GroupName, authorized_group
-from raftmq.protocols.kafka.session import Response, Session
+from raftmq.protocols.kafka.session import KafkaSession, Response
 from raftmq.protocols.kafka.share.share_admin import ShareAdminHandlers
 from raftmq.protocols.kafka.wire.encoding import Malformed, Read, declare, reader
 from raftmq.protocols.kafka.wire.errors import ErrorCode, GroupError, coordinator_code
@@ -53,21 +53,21 @@ class GroupToolHandlers:
         self._classic = classic
         self._members = members
 
-    async def list_groups(self, request: request_types.ListGroups, _version: int, session: Session) -> Response:
+    async def list_groups(self, request: request_types.ListGroups, _version: int, session: KafkaSession) -> Response:
         """List the groups that this node coordinates. Tools query every node."""
         try:
             listed = await session.call(rpc_methods.LIST_CONSUMER_GROUPS, groups_pb2.ListConsumerGroupsRequest())
         except RaftmqError as error:
             return {"error_code": coordinator_code(error)}
-        groups = [self._listing(group) for group in listed.groups if self._coordinators.leads(group.group)]
-        groups += self._share.listed(session)
+        groups = [self._group_listing(group) for group in listed.groups if self._coordinators.leads(group.group)]
+        groups += self._share.group_listings(session)
         for field, values in (("group_state", request.states_filter), ("group_type", request.types_filter)):
             if wanted := {value.lower() for value in values or ()}:
                 groups = [group for group in groups if group[field].lower() in wanted]
         return {"groups": groups}
 
-    def _listing(self, listed: groups_pb2.GroupListing) -> Response:
-        classic = self._classic.loaded(GroupName(listed.group))  # the broker has listed it for this client
+    def _group_listing(self, listed: groups_pb2.GroupListing) -> Response:
+        classic = self._classic.find_loaded_group(GroupName(listed.group))  # the broker has listed it for this client
         if classic is not None and classic.members:
             state = classic.state
             protocol_type = classic.protocol_type
@@ -87,15 +87,17 @@ class GroupToolHandlers:
             "group_type": kind,
         }
 
-    async def describe_groups(self, request: request_types.DescribeGroups, _version: int, session: Session) -> Response:
+    async def describe_groups(
+        self, request: request_types.DescribeGroups, _version: int, session: KafkaSession
+    ) -> Response:
         return {
             "groups": [
                 {**await self._describe(name, session), **_operations(name, request, session)}
-                async for name in paced(request.groups)
+                async for name in iterate_with_pauses(request.groups)
             ]
         }
 
-    async def _describe(self, name: str, session: Session) -> Response:
+    async def _describe(self, name: str, session: KafkaSession) -> Response:
         described: dict[str, Any] = {"group_id": name, "protocol_type": CONSUMER_PROTOCOL}
         describe = groups_pb2.DescribeConsumerGroupRequest(group=name)
         try:
@@ -120,26 +122,28 @@ class GroupToolHandlers:
                     "group_instance_id": member.instance_id,
                     "client_id": member.client_id,
                     "client_host": f"/{member.client_host}",
-                    "member_metadata": _shown(member.protocols.get(group.protocol, b""), _SUBSCRIPTION, session),
-                    "member_assignment": _shown(member.assignment, _ASSIGNMENT, session),
+                    "member_metadata": _visible_member_data(
+                        member.protocols.get(group.protocol, b""), _SUBSCRIPTION, session
+                    ),
+                    "member_assignment": _visible_member_data(member.assignment, _ASSIGNMENT, session),
                 }
                 for member in group.members.values()
             ],
         }
 
     async def consumer_group_describe(
-        self, request: request_types.ConsumerGroupDescribe, _version: int, session: Session
+        self, request: request_types.ConsumerGroupDescribe, _version: int, session: KafkaSession
     ) -> Response:
         """Handle ConsumerGroupDescribe, for groups whose partitions the coordinator assigns (KIP-848).
 
         Tools fall back to DescribeGroups for those reported as not found.
         """
         groups = []
-        async for name in paced(request.group_ids):
+        async for name in iterate_with_pauses(request.group_ids):
             described: dict[str, Any] = {"group_id": name}
             try:
                 describe = groups_pb2.DescribeConsumerGroupRequest(group=name)
-                group = self._coordinators.known(
+                group = self._coordinators.find_group(
                     authorized_group(rpc_methods.DESCRIBE_CONSUMER_GROUP, describe, session)
                 )
                 if group is None or not group.members:
@@ -152,9 +156,9 @@ class GroupToolHandlers:
             groups.append(described)
         return {"groups": groups}
 
-    def _describe_members(self, group: ConsumerGroup, session: Session) -> Response:
+    def _describe_members(self, group: ConsumerGroup, session: KafkaSession) -> Response:
         names = {topic.topic_id: topic.name for topic in group.facts.values()}
-        hidden = {number for number, topic in names.items() if not session.sees(Resource.TOPIC, topic)}
+        hidden = {number for number, topic in names.items() if not session.may_see(Resource.TOPIC, topic)}
         targets: dict[str, list[TopicPartition]] = {}
         for key, member_id in sorted(group.target.items()):
             if key.topic_id not in hidden:
@@ -173,10 +177,14 @@ class GroupToolHandlers:
                     "client_id": member.client_id,
                     "client_host": f"/{self._members.host_of(group.name, name)}",
                     "subscribed_topic_names": [
-                        topic for topic in member.topics if topic != NO_TOPIC and session.sees(Resource.TOPIC, topic)
+                        topic for topic in member.topics if topic != NO_TOPIC and session.may_see(Resource.TOPIC, topic)
                     ],
                     "assignment": _assignment(
-                        (key for key in (*group.assigned(name), *group.revoking(name)) if key.topic_id not in hidden),
+                        (
+                            key
+                            for key in (*group.assigned_partitions(name), *group.partitions_to_revoke(name))
+                            if key.topic_id not in hidden
+                        ),
                         names,
                     ),
                     "target_assignment": _assignment(targets.get(name, ()), names),
@@ -186,9 +194,11 @@ class GroupToolHandlers:
             ],
         }
 
-    async def delete_groups(self, request: request_types.DeleteGroups, _version: int, session: Session) -> Response:
+    async def delete_groups(
+        self, request: request_types.DeleteGroups, _version: int, session: KafkaSession
+    ) -> Response:
         results = []
-        async for name in paced(request.groups_names):
+        async for name in iterate_with_pauses(request.groups_names):
             code = ErrorCode.NONE
             try:
                 delete = groups_pb2.DeleteConsumerGroupRequest(group=name)
@@ -205,7 +215,7 @@ class GroupToolHandlers:
 
 
 def _operations(
-    name: str, request: request_types.DescribeGroups | request_types.ConsumerGroupDescribe, session: Session
+    name: str, request: request_types.DescribeGroups | request_types.ConsumerGroupDescribe, session: KafkaSession
 ) -> Response:
     requested = request.include_authorized_operations
     return {"authorized_operations": authorized_operations(session, Resource.GROUP, name, requested=requested)}
@@ -220,11 +230,11 @@ def _assignment(keys: Iterable[TopicPartition], names: Mapping[int, str]) -> Res
     }
 
 
-def _shown(data: bytes, read: Read, session: Session) -> bytes:
+def _visible_member_data(data: bytes, read: Read, session: KafkaSession) -> bytes:
     """Return a classic member's subscription or assignment, or nothing if it names a topic that the client may not
     see."""
     try:
         topics = read(data, 0)[0].topics
     except (Malformed, struct.error, IndexError):
         return data  # the member is not a consumer
-    return data if all(session.sees(Resource.TOPIC, topic.name) for topic in topics or ()) else b""
+    return data if all(session.may_see(Resource.TOPIC, topic.name) for topic in topics or ()) else b""

@@ -21,8 +21,8 @@ from raftmq.errors import RaftmqError
 from raftmq.node.broker.dispatch.cut_off_watch import LOST_AFTER_TIMEOUTS
 from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.coordinator.group_coordinator import Coordinator
-from raftmq.protocols.kafka.groups.find_coordinator import coordinated_at
-from raftmq.protocols.kafka.session import Session
+from raftmq.protocols.kafka.groups.find_coordinator import coordinator_group
+from raftmq.protocols.kafka.session import KafkaSession
 from raftmq.protocols.kafka.wire.errors import ErrorCode, GroupError
 from raftmq.v1 import groups_pb2
 
@@ -40,7 +40,7 @@ class GroupName(str):
     __slots__ = ()
 
 
-def authorized_group(method: Method[RequestT, Any], request: RequestT, session: Session) -> GroupName:
+def authorized_group(method: Method[RequestT, Any], request: RequestT, session: KafkaSession) -> GroupName:
     """Check that the client may call `method` with `request`, and return the request's consumer group name. A denial
     does not reveal whether the group exists.
     """
@@ -48,7 +48,7 @@ def authorized_group(method: Method[RequestT, Any], request: RequestT, session: 
     return GroupName(cast(Any, request).group)
 
 
-def authorized_member(group: str, session: Session) -> GroupName:
+def authorized_member(group: str, session: KafkaSession) -> GroupName:
     """Check that the client may be a member of the consumer group `group`, and return the group's name."""
     return authorized_group(rpc_methods.HEARTBEAT, groups_pb2.HeartbeatRequest(group=group), session)
 
@@ -68,7 +68,7 @@ class GroupCoordinators:
 
     def group_id(self, name: str) -> GroupId | None:
         """Return the Raft group that stores the consumer group, or None if the groups topic does not exist yet."""
-        return coordinated_at(self.image, GROUPS_TOPIC, name)
+        return coordinator_group(self.image, GROUPS_TOPIC, name)
 
     def leads(self, name: str) -> bool:
         at = self.group_id(name)
@@ -101,7 +101,7 @@ class GroupCoordinators:
             raise GroupError(ErrorCode.NOT_COORDINATOR)
         return leader[1]
 
-    def known(self, name: GroupName) -> ConsumerGroup | None:
+    def find_group(self, name: GroupName) -> ConsumerGroup | None:
         """Return the consumer group's state as applied from the coordinator's log, or None if the group does not exist.
 
         Raise GroupError if this node is not its coordinator.

@@ -26,11 +26,11 @@ from raftmq.errors import (
     UnknownGroup,
 )
 from raftmq.node.broker.groups import METADATA_BYTES_MAX
-from raftmq.node.scheduling.scheduler import paced
+from raftmq.node.scheduling.scheduler import iterate_with_pauses
 from raftmq.protocols.kafka.groups.classic_coordinator import GroupHandlers
 from raftmq.protocols.kafka.groups.group_coordinators import GroupCoordinators, GroupName, authorized_group
 from raftmq.protocols.kafka.produce.transactions import COMMIT_ENLISTS_FROM, transaction_of
-from raftmq.protocols.kafka.session import Response, Session
+from raftmq.protocols.kafka.session import KafkaSession, Response
 from raftmq.protocols.kafka.wire.errors import ErrorCode, GroupError, coordinator_code
 from raftmq.v1 import groups_pb2
 
@@ -53,12 +53,14 @@ class OffsetHandlers:
         self._coordinators = coordinators
         self._classic = classic
 
-    async def offset_commit(self, request: request_types.OffsetCommit, _version: int, session: Session) -> Response:
+    async def offset_commit(
+        self, request: request_types.OffsetCommit, _version: int, session: KafkaSession
+    ) -> Response:
         """Commit offsets. This also works during a rebalance, because members commit before they give up partitions."""
         return await self._commit_all(groups_pb2.CommitOffsetsRequest(group=request.group_id), request, session)
 
     async def txn_offset_commit(
-        self, request: request_types.TxnOffsetCommit, version: int, session: Session
+        self, request: request_types.TxnOffsetCommit, version: int, session: KafkaSession
     ) -> Response:
         """Add offsets to a transaction. They may move backwards, because a consumer rereads records after an abort."""
         enlisted = version < COMMIT_ENLISTS_FROM
@@ -70,7 +72,7 @@ class OffsetHandlers:
         self,
         commit: groups_pb2.CommitOffsetsRequest,
         request: request_types.OffsetCommit | request_types.TxnOffsetCommit,
-        session: Session,
+        session: KafkaSession,
     ) -> Response:
         too_large: dict[tuple[str, int], ErrorCode] = {}
         to_clear: dict[str, list[int]] = {}
@@ -128,7 +130,7 @@ class OffsetHandlers:
         name: GroupName,
         commit: groups_pb2.CommitOffsetsRequest,
         partitions: Mapping[str, Sequence[int]],
-        session: Session,
+        session: KafkaSession,
     ) -> dict[tuple[str, int], ErrorCode]:
         """Delete the offsets of `partitions`, and return the error code of each.
 
@@ -151,7 +153,7 @@ class OffsetHandlers:
                     codes[topic, number] = ErrorCode.NONE
                 else:
                     codes[topic, number] = ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
-        group = self._coordinators.known(name)
+        group = self._coordinators.find_group(name)
         generation = 0
         if group is not None and commit.member_id:
             group.expect_owner(commit.member_id, commit.member_epoch, keys)
@@ -161,7 +163,7 @@ class OffsetHandlers:
         return codes
 
     async def _commit(
-        self, commit: groups_pb2.CommitOffsetsRequest, session: Session, stale: ErrorCode
+        self, commit: groups_pb2.CommitOffsetsRequest, session: KafkaSession, stale: ErrorCode
     ) -> dict[tuple[str, int], ErrorCode]:
         """Commit a consumer group's offsets, and return the error code of each (topic, partition) whose offset was
         rejected.
@@ -216,7 +218,7 @@ class OffsetHandlers:
         in_transaction = commit.HasField("transaction")
         is_logged = self._coordinators.image.cluster_version >= KAFKA
         try:
-            logged_group = self._coordinators.known(name)
+            logged_group = self._coordinators.find_group(name)
             is_classic = not (logged_group and logged_group.members)
             commit.rewind |= logged_group is None or not self._is_contested(
                 logged_group, commit
@@ -246,25 +248,25 @@ class OffsetHandlers:
         pending = {(names.get(key.topic_id), key.partition) for key in group.pending}
         return bool(pending) and any((offset.topic, offset.partition) in pending for offset in commit.offsets)
 
-    async def offset_fetch(self, request: request_types.OffsetFetch, version: int, session: Session) -> Response:
+    async def offset_fetch(self, request: request_types.OffsetFetch, version: int, session: KafkaSession) -> Response:
         is_stable = request.require_stable
         if version < GROUPS_FROM:
-            return await self._committed(request.group_id, request.topics, session, is_stable=is_stable)
+            return await self._committed_offsets(request.group_id, request.topics, session, is_stable=is_stable)
         return {
             "groups": [
                 {
                     "group_id": group.group_id,
-                    **await self._committed(group.group_id, group.topics, session, is_stable=is_stable),
+                    **await self._committed_offsets(group.group_id, group.topics, session, is_stable=is_stable),
                 }
-                async for group in paced(request.groups)
+                async for group in iterate_with_pauses(request.groups)
             ]
         }
 
-    async def _committed(
+    async def _committed_offsets(
         self,
         name: str,
         topics: Sequence[request_types.OffsetFetchTopic | request_types.OffsetFetchGroupTopic] | None,
-        session: Session,
+        session: KafkaSession,
         *,
         is_stable: bool,
     ) -> Response:
@@ -279,7 +281,7 @@ class OffsetHandlers:
         try:
             # The broker omits hidden topics. A consumer would take that for "no offset", and reset its position.
             for topic, numbers in wanted.items():
-                if not session.sees(Resource.TOPIC, topic):
+                if not session.may_see(Resource.TOPIC, topic):
                     codes |= {(topic, number): ErrorCode.TOPIC_AUTHORIZATION_FAILED for number in numbers}
             query = groups_pb2.FetchOffsetsRequest(group=name, despite_transactions=True)
             response = await session.call(rpc_methods.FETCH_OFFSETS, query)

@@ -28,7 +28,7 @@ class AppendOrder:
         """Return whether no batch holds or awaits the partition's turn, so that an append overtakes none."""
         return (topic, partition) not in self._waiting
 
-    def turn(self, topic: str, partition: int) -> Turn:
+    def take_place_in_line(self, topic: str, partition: int) -> Turn:
         """Take the next place in the partition's line. The caller must enter the result, now or in a new task."""
         return Turn(self._waiting, (topic, partition))
 

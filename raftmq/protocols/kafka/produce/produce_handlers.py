@@ -41,7 +41,7 @@ from raftmq.protocols.kafka.admin.topic_configs import has_time_of_append
 from raftmq.protocols.kafka.produce.append_order import Turn
 from raftmq.protocols.kafka.produce.transactions import PRODUCE_ENLISTS_FROM, transaction_of
 from raftmq.protocols.kafka.produce.unknown_producers import ProducerKey, UnknownProducers
-from raftmq.protocols.kafka.session import Response, Session
+from raftmq.protocols.kafka.session import KafkaSession, Response
 from raftmq.protocols.kafka.wire.errors import CloseConnection, ErrorCode, code_of
 from raftmq.v1 import broker_pb2, types_pb2
 
@@ -61,7 +61,7 @@ _BACKPRESSURE = (ErrorCode.NOT_ENOUGH_REPLICAS, ErrorCode.POLICY_VIOLATION)
 _Records = OwnBatch | list[types_pb2.Record]
 
 
-class _Appended(NamedTuple):
+class _AppendResult(NamedTuple):
     """The result of a Produce call. `base_offset` is None for a duplicate whose offset is no longer known."""
 
     base_offset: int | None
@@ -88,7 +88,7 @@ class _Request:
 
     __slots__ = ("acks", "enlisted", "finished", "session", "tasks", "timeout_ms", "transactional_id", "unfinished")
 
-    def __init__(self, request: request_types.Produce, version: int, session: Session) -> None:
+    def __init__(self, request: request_types.Produce, version: int, session: KafkaSession) -> None:
         self.session = session
         self.acks = request.acks
         self.timeout_ms = min(max(request.timeout_ms, 1), ACKS_WAIT_MAX_MS)
@@ -121,7 +121,7 @@ class ProduceHandler:
         self._view = view
         self._unknown = UnknownProducers()
 
-    async def produce(self, request: request_types.Produce, version: int, session: Session) -> Response | None:
+    async def produce(self, request: request_types.Produce, version: int, session: KafkaSession) -> Response | None:
         running = _Request(request, version, session)
         try:
             async with session.append_order.starting:
@@ -163,13 +163,13 @@ class ProduceHandler:
         request.unfinished += 1
         if request.acks not in ACKS:
             text = f"acks must be -1, 0 or 1, not {request.acks}"
-            request.respond(batch, _failed(batch.index, ErrorCode.INVALID_REQUIRED_ACKS, text))
+            request.respond(batch, _error_response(batch.index, ErrorCode.INVALID_REQUIRED_ACKS, text))
             return
         try:
             batches = kafka_batch.split_batches(data)
             if len(batches) != 1:
                 text = f"expected one batch per partition, not {len(batches)}"
-                request.respond(batch, _failed(batch.index, ErrorCode.INVALID_RECORD, text))
+                request.respond(batch, _error_response(batch.index, ErrorCode.INVALID_RECORD, text))
                 return
             records = self._to_store(batch.topic, OwnBatch(*kafka_batch.read_batch_parts(batches[0])))
         except RaftmqError as error:
@@ -182,7 +182,7 @@ class ProduceHandler:
         order = request.session.append_order
         if not (order.is_free(batch.topic, batch.index) and self._begin(request, batch, records)):
             produce = _produce_request(request, batch, records)
-            call = self._call(request, batch, produce, order.turn(batch.topic, batch.index))
+            call = self._call(request, batch, produce, order.take_place_in_line(batch.topic, batch.index))
             request.tasks.append(asyncio.create_task(call, name="kafka-append"))
 
     def _to_store(self, name: str, batch: OwnBatch) -> _Records:
@@ -240,19 +240,19 @@ class ProduceHandler:
         else:
             receipt = response.receipt
             offset = receipt.base_offset if receipt.HasField("base_offset") else None
-            self._finish(request, batch, _Appended(offset, receipt.append_time_ms))
+            self._finish(request, batch, _AppendResult(offset, receipt.append_time_ms))
 
-    def _finish(self, request: _Request, batch: _Batch, result: Ack | _Appended | RaftmqError) -> None:
+    def _finish(self, request: _Request, batch: _Batch, result: Ack | _AppendResult | RaftmqError) -> None:
         if isinstance(result, RaftmqError):
             if batch.producer is not None and isinstance(result, UnknownProducer):
-                self._unknown.rejected(batch.producer, batch.sequence, asyncio.get_running_loop().time())
-            request.respond(batch, _rejected(batch, result))
+                self._unknown.note_rejected(batch.producer, batch.sequence, asyncio.get_running_loop().time())
+            request.respond(batch, _rejection_response(batch, result))
             return
         if batch.producer is not None:
-            self._unknown.accepted(batch.producer)
+            self._unknown.note_accepted(batch.producer)
         if result.base_offset is None:
             text = "the batch is a duplicate, and its offset is no longer known"
-            request.respond(batch, _failed(batch.index, ErrorCode.DUPLICATE_SEQUENCE_NUMBER, text))
+            request.respond(batch, _error_response(batch.index, ErrorCode.DUPLICATE_SEQUENCE_NUMBER, text))
             return
         response = {"index": batch.index, "base_offset": result.base_offset}
         topic_record = self._view.image.topics.get(batch.topic)
@@ -287,19 +287,21 @@ def _is_plain(record: types_pb2.Record) -> bool:
     return not record.headers and 0 < record.timestamp_ms <= TIMESTAMP_MAX_MS
 
 
-def _rejected(batch: _Batch, error: RaftmqError) -> Response:
+def _rejection_response(batch: _Batch, error: RaftmqError) -> Response:
     if isinstance(error, UnknownProducer):
         if not batch.resumes:  # all clients retry this code; see ``unknown_producers``
-            return _failed(batch.index, ErrorCode.NOT_ENOUGH_REPLICAS, f"{error.message}; a retry will be accepted")
+            return _error_response(
+                batch.index, ErrorCode.NOT_ENOUGH_REPLICAS, f"{error.message}; a retry will be accepted"
+            )
         # The cluster version is too old. Given a log start offset, Java's client continues with a new epoch.
-        return {**_failed(batch.index, code_of(error), error.message), "log_start_offset": 0}
+        return {**_error_response(batch.index, code_of(error), error.message), "log_start_offset": 0}
     if isinstance(error, KeyRequired):
         about = {"batch_index": int(error.metadata["position"]), "batch_index_error_message": error.message}
-        return {**_failed(batch.index, code_of(error), error.message), "record_errors": [about]}
+        return {**_error_response(batch.index, code_of(error), error.message), "record_errors": [about]}
     if "raw_size_max" in error.metadata:  # clients would retry CORRUPT_MESSAGE until their timeout
-        return _failed(batch.index, ErrorCode.MESSAGE_TOO_LARGE, error.message)
-    return _failed(batch.index, code_of(error), error.message)
+        return _error_response(batch.index, ErrorCode.MESSAGE_TOO_LARGE, error.message)
+    return _error_response(batch.index, code_of(error), error.message)
 
 
-def _failed(index: int, code: ErrorCode, message: str) -> Response:
+def _error_response(index: int, code: ErrorCode, message: str) -> Response:
     return {"index": index, "error_code": code, "error_message": message}

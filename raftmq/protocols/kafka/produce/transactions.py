@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Protocol
 from raftmq.common import rpc_methods
 from raftmq.core.transactions.transaction import ID_EXPIRED
 from raftmq.errors import FencedProducer, InvalidArgument, PermissionDenied, RaftmqError
-from raftmq.protocols.kafka.session import Response, Session
+from raftmq.protocols.kafka.session import KafkaSession, Response
 from raftmq.protocols.kafka.wire.errors import ErrorCode, code_of, coordinator_code, transaction_code
 from raftmq.v1 import broker_pb2, groups_pb2, transactions_pb2, types_pb2
 
@@ -53,7 +53,9 @@ def transaction_of(name: str | None, producer: Producer, *, enlisted: bool = Fal
 class TransactionHandlers:
     """Handles a producer's requests to its transaction coordinator. Any node accepts them."""
 
-    async def init_producer_id(self, request: request_types.InitProducerId, version: int, session: Session) -> Response:
+    async def init_producer_id(
+        self, request: request_types.InitProducerId, version: int, session: KafkaSession
+    ) -> Response:
         if request.transactional_id is not None:
             return await self._begin(request, version, session)
         wanted = broker_pb2.InitProducerRequest()
@@ -66,14 +68,14 @@ class TransactionHandlers:
             return {"error_code": code_of(error)}
         return {"producer_id": response.producer_id, "producer_epoch": response.producer_epoch}
 
-    async def _begin(self, request: request_types.InitProducerId, version: int, session: Session) -> Response:
+    async def _begin(self, request: request_types.InitProducerId, version: int, session: KafkaSession) -> Response:
         begin = transactions_pb2.BeginTransactionRequest(id=request.transactional_id or "")
         timeout_ms = request.transaction_timeout_ms
         begin.timeout.FromMilliseconds(max(timeout_ms, TIMEOUT_MIN_MS) if timeout_ms > 0 else timeout_ms)
         if request.producer_id >= 0:
             begin.producer_id, begin.producer_epoch = request.producer_id, max(request.producer_epoch, 0)
         try:
-            begun = await _take_over(begin, session)
+            begun = await _init_transactional_producer(begin, session)
         except InvalidArgument as error:
             is_too_long = error.field == "timeout"
             code = ErrorCode.INVALID_TRANSACTION_TIMEOUT if is_too_long else transaction_code(error)
@@ -83,7 +85,7 @@ class TransactionHandlers:
         return {"producer_id": begun.producer_id, "producer_epoch": begun.producer_epoch}
 
     async def add_partitions_to_txn(
-        self, request: request_types.AddPartitionsToTxn, version: int, session: Session
+        self, request: request_types.AddPartitionsToTxn, version: int, session: KafkaSession
     ) -> Response:
         """Add either all of the partitions to the transaction, or none."""
         enlist = transactions_pb2.EnlistRequest(transaction=transaction_of(request.transactional_id, request))
@@ -121,7 +123,7 @@ class TransactionHandlers:
         }
 
     async def add_offsets_to_txn(
-        self, request: request_types.AddOffsetsToTxn, version: int, session: Session
+        self, request: request_types.AddOffsetsToTxn, version: int, session: KafkaSession
     ) -> Response:
         enlist = transactions_pb2.EnlistRequest(
             transaction=transaction_of(request.transactional_id, request), groups=[request.group_id]
@@ -132,7 +134,7 @@ class TransactionHandlers:
             return {"error_code": coordinator_code(error)}
         return {"error_code": await _enlist(enlist, version, session)}
 
-    async def end_txn(self, request: request_types.EndTxn, version: int, session: Session) -> Response:
+    async def end_txn(self, request: request_types.EndTxn, version: int, session: KafkaSession) -> Response:
         end = transactions_pb2.EndTransactionRequest(
             transaction=transaction_of(request.transactional_id, request),
             commit=request.committed,
@@ -145,8 +147,8 @@ class TransactionHandlers:
         return {"producer_id": ended.producer_id, "producer_epoch": ended.producer_epoch}
 
 
-async def _take_over(
-    begin: transactions_pb2.BeginTransactionRequest, session: Session
+async def _init_transactional_producer(
+    begin: transactions_pb2.BeginTransactionRequest, session: KafkaSession
 ) -> transactions_pb2.BeginTransactionResponse:
     """Assign a transactional id to this producer, and fence its previous producer. As in Kafka, a producer whose id has
     expired continues as a new producer.
@@ -160,7 +162,7 @@ async def _take_over(
     return await session.call(rpc_methods.BEGIN_TRANSACTION, begin)
 
 
-async def _enlist(enlist: transactions_pb2.EnlistRequest, version: int, session: Session) -> ErrorCode:
+async def _enlist(enlist: transactions_pb2.EnlistRequest, version: int, session: KafkaSession) -> ErrorCode:
     try:
         await session.call(rpc_methods.ENLIST, enlist)
     except RaftmqError as error:

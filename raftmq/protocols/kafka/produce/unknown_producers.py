@@ -52,7 +52,7 @@ class UnknownProducers:
         self._lowest[key] = _Rejection(sequence, now_s)
         return sequence == lowest.sequence
 
-    def rejected(self, key: ProducerKey, sequence: int, now_s: float) -> None:
+    def note_rejected(self, key: ProducerKey, sequence: int, now_s: float) -> None:
         """Record that a batch was rejected because the partition does not know its producer."""
         lowest = self._lowest.get(key)
         if lowest is None and len(self._lowest) >= PRODUCERS_MAX:
@@ -60,6 +60,6 @@ class UnknownProducers:
         if lowest is None or sequence <= lowest.sequence or now_s - lowest.at_s >= ABANDONED_S:
             self._lowest[key] = _Rejection(sequence, now_s)
 
-    def accepted(self, key: ProducerKey) -> None:
+    def note_accepted(self, key: ProducerKey) -> None:
         """Forget the producer's rejected sequence, because the partition has accepted one of its batches."""
         self._lowest.pop(key, None)

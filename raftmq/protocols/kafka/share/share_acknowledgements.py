@@ -12,7 +12,7 @@ from raftmq.common import rpc_methods
 from raftmq.common.ids import Term
 from raftmq.core.metadata.queue_groups import QueueGroupRecord
 from raftmq.core.partition.queues.command_handlers import REJECTED
-from raftmq.protocols.kafka.session import Session
+from raftmq.protocols.kafka.session import KafkaSession
 from raftmq.protocols.kafka.wire.errors import ErrorCode, GroupError
 from raftmq.settings import QueueSettings
 from raftmq.v1 import queue_pb2
@@ -83,7 +83,7 @@ def release_call(settings: QueueSettings, *, undelivered: bool = False) -> tuple
 
 
 async def acknowledge(
-    session: Session, topic: str, group: QueueGroupRecord, term: Term, kind: int, tokens: Iterable[bytes]
+    session: KafkaSession, topic: str, group: QueueGroupRecord, term: Term, kind: int, tokens: Iterable[bytes]
 ) -> None:
     """Apply one type of acknowledgement to `tokens`, which were acquired in `term`. Raise GroupError if some of their
     leases had ended; the others have then still taken effect. This can also raise RaftmqError.

@@ -21,13 +21,13 @@ from raftmq.node.queues.group_leader import GroupLeader
 from raftmq.node.queues.leader_lookup import LocalQueues
 from raftmq.protocols.client_context import CALL_MS
 from raftmq.protocols.kafka.admin.topic_configs import has_time_of_append
-from raftmq.protocols.kafka.session import Response, Session
+from raftmq.protocols.kafka.session import KafkaSession, Response
 from raftmq.protocols.kafka.share.share_configs import DELIVERY_COUNT_MAX, delivery_limit
 from raftmq.protocols.kafka.share.share_sessions import SharePartition
 from raftmq.v1 import queue_pb2
 
 
-class Source(NamedTuple):
+class SharePartitionSource(NamedTuple):
     """A partition that this node leads, with the queue group through which a share group consumes it."""
 
     key: SharePartition
@@ -39,17 +39,17 @@ class Source(NamedTuple):
 class Acquisition:
     """The Receive calls of one ShareFetch request. The caller must hold or release all that is `received`."""
 
-    def __init__(self, session: Session, queues: LocalQueues, worker: str) -> None:
+    def __init__(self, session: KafkaSession, queues: LocalQueues, worker: str) -> None:
         self._session = session
         self._queues = queues
         self._worker = worker
-        self.received: list[tuple[Source, queue_pb2.ReceiveResponse]] = []
+        self.received: list[tuple[SharePartitionSource, queue_pb2.ReceiveResponse]] = []
         """The responses that have messages. After a wait, they can exceed the limits together."""
         self.errors: dict[SharePartition, RaftmqError] = {}
 
-    async def run(self, sources: Sequence[Source], records: int, size: int, wait_ms: int) -> None:
+    async def run(self, sources: Sequence[SharePartitionSource], records: int, size: int, wait_ms: int) -> None:
         """Lease up to `records` records of about `size` bytes, preferring the first of `sources`."""
-        shares = list[tuple[Source, int]]()
+        shares = list[tuple[SharePartitionSource, int]]()
         left = records
         for source in sources:
             if left > 0 and (ready := self._queues.ready(source.raft_group, source.queue_group)):
@@ -69,7 +69,7 @@ class Acquisition:
             return
         await self._wait(waiting, records, size, wait_ms)
 
-    async def _wait(self, sources: Sequence[Source], records: int, size: int, wait_ms: int) -> None:
+    async def _wait(self, sources: Sequence[SharePartitionSource], records: int, size: int, wait_ms: int) -> None:
         """Wait until a partition has delivered, or the calls have ended. The first partition always gets a call, which
         times the wait."""
         loop = asyncio.get_running_loop()
@@ -79,7 +79,7 @@ class Acquisition:
         calls = list[asyncio.Task[None]]()
         watches = list[tuple[GroupLeader, Callable[[], None]]]()
 
-        def note(source: Source) -> None:
+        def note(source: SharePartitionSource) -> None:
             due.append(source)
             changed.set()
 
@@ -108,7 +108,7 @@ class Acquisition:
             if not call.cancelled():
                 call.result()
 
-    async def _receive(self, source: Source, records: int, size: int, wait_ms: int) -> None:
+    async def _receive(self, source: SharePartitionSource, records: int, size: int, wait_ms: int) -> None:
         request = queue_pb2.ReceiveRequest(
             topic=source.topic.name,
             topic_id=source.topic.topic_id,
@@ -132,13 +132,15 @@ class Acquisition:
                 self.received.append((source, response))
 
 
-def last_attempt(source: Source, messages: Sequence[queue_pb2.QueueMessage]) -> queue_pb2.QueueMessage | None:
+def last_attempt(
+    source: SharePartitionSource, messages: Sequence[queue_pb2.QueueMessage]
+) -> queue_pb2.QueueMessage | None:
     """Return the first of `messages` that has reached the delivery limit after earlier deliveries, if there is one."""
     limit = delivery_limit(source.queue_group.settings)
     return next((message for message in messages if message.attempt >= limit), None) if limit > 1 else None
 
 
-def encode(source: Source, messages: Mapping[int, queue_pb2.QueueMessage], leader_epoch: int) -> Response:
+def encode(source: SharePartitionSource, messages: Mapping[int, queue_pb2.QueueMessage], leader_epoch: int) -> Response:
     """Return the records and the acquired ranges of a partition's response. `messages` are keyed by offset."""
     offsets = sorted(messages)
     ordered = [messages[offset] for offset in offsets]

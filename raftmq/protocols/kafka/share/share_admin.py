@@ -12,12 +12,12 @@ from raftmq.common import grpc_status, rpc_methods
 from raftmq.common.auth.acl_rules import Resource
 from raftmq.errors import InvalidArgument, RaftmqError, TopicReadOnly
 from raftmq.node.broker.metadata_view import MetadataView
-from raftmq.node.scheduling.scheduler import paced
+from raftmq.node.scheduling.scheduler import iterate_with_pauses
 from raftmq.protocols.kafka.authorized_operations import authorized_operations
-from raftmq.protocols.kafka.each_partition import each_partition
+from raftmq.protocols.kafka.each_partition import map_partitions
 from raftmq.protocols.kafka.groups.group_coordinators import GroupName, authorized_group
-from raftmq.protocols.kafka.session import Response, Session
-from raftmq.protocols.kafka.share.share_members import Membership, ShareMemberHandlers, assignment_of
+from raftmq.protocols.kafka.session import KafkaSession, Response
+from raftmq.protocols.kafka.share.share_members import ShareMemberHandlers, ShareMembership, assignment_of
 from raftmq.protocols.kafka.share.share_store import ShareGroupStore, check_name
 from raftmq.protocols.kafka.wire.errors import ErrorCode, GroupError, share_group_error, share_partition_error
 from raftmq.v1 import groups_pb2, queue_pb2
@@ -38,17 +38,17 @@ class ShareAdminHandlers:
 
     # -- groups ------------------------------------------------------------------------------------------------------
 
-    def listed(self, session: Session) -> list[Response]:
+    def group_listings(self, session: KafkaSession) -> list[Response]:
         """Return the entries of a ListGroups response for the share groups that this node coordinates."""
         groups: list[Response] = []
         for name in sorted(self._store.image.share_groups):
             with suppress(GroupError):
-                if session.sees(Resource.GROUP, name):
+                if session.may_see(Resource.GROUP, name):
                     state = _state(self._members.membership(GroupName(name)))
                     groups.append({"group_id": name, "protocol_type": SHARE, "group_state": state, "group_type": SHARE})
         return groups
 
-    async def try_delete(self, name: GroupName, session: Session) -> bool:
+    async def try_delete(self, name: GroupName, session: KafkaSession) -> bool:
         """Delete a share group, or return False if there is none. This can raise GroupError and RaftmqError."""
         if not self._store.get(name).exists or self._members.is_consumer_group(name):
             return False
@@ -58,11 +58,13 @@ class ShareAdminHandlers:
             await self._store.delete(name, session)
         return True
 
-    async def describe(self, request: request_types.ShareGroupDescribe, _version: int, session: Session) -> Response:
+    async def describe(
+        self, request: request_types.ShareGroupDescribe, _version: int, session: KafkaSession
+    ) -> Response:
         groups = []
-        async for name in paced(request.group_ids):
+        async for name in iterate_with_pauses(request.group_ids):
             try:
-                described = _described(self._members.membership(_describable(name, session)), session)
+                described = _describe_group(self._members.membership(_require_describable(name, session)), session)
                 requested = request.include_authorized_operations
                 operations = authorized_operations(session, Resource.GROUP, name, requested=requested)
                 groups.append({"group_id": name, "authorized_operations": operations, **described})
@@ -73,18 +75,20 @@ class ShareAdminHandlers:
     # -- offsets -----------------------------------------------------------------------------------------------------
 
     async def describe_offsets(
-        self, request: request_types.DescribeShareGroupOffsets, _version: int, session: Session
+        self, request: request_types.DescribeShareGroupOffsets, _version: int, session: KafkaSession
     ) -> Response:
         groups: list[Response] = []
-        async for group in paced(request.groups):
+        async for group in iterate_with_pauses(request.groups):
             try:
                 groups.append({"group_id": group.group_id, "topics": await self._offsets(group, session)})
             except GroupError as error:
                 groups.append({"group_id": group.group_id, **share_group_error(error)})
         return {"groups": groups}
 
-    async def _offsets(self, group: request_types.DescribeShareGroupOffsetsGroup, session: Session) -> list[Response]:
-        name = _describable(group.group_id, session)
+    async def _offsets(
+        self, group: request_types.DescribeShareGroupOffsetsGroup, session: KafkaSession
+    ) -> list[Response]:
+        name = _require_describable(group.group_id, session)
         present = self._store.queue_groups(name)
         topic_records = self._store.image.topics
 
@@ -93,7 +97,7 @@ class ShareAdminHandlers:
             return exists and self._members.is_initialized(name, topic, partition)
 
         async def describe(topic: str, partition: int) -> Response:
-            if not session.sees(Resource.TOPIC, topic):
+            if not session.may_see(Resource.TOPIC, topic):
                 return {"partition_index": partition, "error_code": ErrorCode.TOPIC_AUTHORIZATION_FAILED}
             if not has_offset(topic, partition):
                 return {"partition_index": partition}
@@ -108,7 +112,7 @@ class ShareAdminHandlers:
         everything = [
             SimpleNamespace(topic_name=topic, partitions=partitions)
             for topic in present
-            if session.sees(Resource.TOPIC, topic)
+            if session.may_see(Resource.TOPIC, topic)
             and (
                 partitions := [
                     index for index in range(len(topic_records[topic].partitions)) if has_offset(topic, index)
@@ -116,10 +120,10 @@ class ShareAdminHandlers:
             )
         ]
         topics = everything if group.topics is None else group.topics
-        return self._with_ids(await each_partition(topics, "partitions", describe, name="topic_name"), session)
+        return self._with_ids(await map_partitions(topics, "partitions", describe, name="topic_name"), session)
 
     async def alter_offsets(
-        self, request: request_types.AlterShareGroupOffsets, _version: int, session: Session
+        self, request: request_types.AlterShareGroupOffsets, _version: int, session: KafkaSession
     ) -> Response:
         """Reset an empty share group to the given offsets. As in Kafka, a missing group is created."""
 
@@ -136,7 +140,7 @@ class ShareAdminHandlers:
                 if sought.HasField("error"):
                     raise grpc_status.from_message(sought.error)
             except RaftmqError as error:
-                failure = share_partition_error(error, is_visible=session.sees(Resource.TOPIC, topic))
+                failure = share_partition_error(error, is_visible=session.may_see(Resource.TOPIC, topic))
                 return {"partition_index": partition.partition_index, **failure}
             if topic in group.initialized:
                 group.initialized[topic].add(partition.partition_index)
@@ -155,12 +159,12 @@ class ShareAdminHandlers:
                 allowed = [topic for topic in topics if topic not in denied]
                 for created in await self._members.add_topics(name, group, allowed, session):
                     group.initialized[created] = set()
-                responses = await each_partition(request.topics, "partitions", seek, name="topic_name")
+                responses = await map_partitions(request.topics, "partitions", seek, name="topic_name")
         except (GroupError, RaftmqError) as error:
             return share_group_error(error)
         return {"responses": self._with_ids(responses, session)}
 
-    def _rejection(self, name: GroupName, topic: str, session: Session) -> RaftmqError | None:
+    def _rejection(self, name: GroupName, topic: str, session: KafkaSession) -> RaftmqError | None:
         """Return why the client cannot add `topic` to a share group, or None if it can."""
         try:
             session.authorize(rpc_methods.SET_GROUP, queue_pb2.SetGroupRequest(topic=topic, group=name))
@@ -171,18 +175,18 @@ class ShareAdminHandlers:
         return None
 
     async def delete_offsets(
-        self, request: request_types.DeleteShareGroupOffsets, _version: int, session: Session
+        self, request: request_types.DeleteShareGroupOffsets, _version: int, session: KafkaSession
     ) -> Response:
         """Delete the queue groups of an empty share group on the given topics."""
         responses: list[Response] = []
         try:
             delete = groups_pb2.DeleteConsumerGroupRequest(group=request.group_id)
-            _describable(request.group_id, session)
+            _require_describable(request.group_id, session)
             name = authorized_group(rpc_methods.DELETE_CONSUMER_GROUP, delete, session)
             group = self._members.membership(name)
             async with group.lock:
                 group.expect_empty()
-                async for topic in paced(request.topics):
+                async for topic in iterate_with_pauses(request.topics):
                     failure = await self._delete_offsets(name, topic.topic_name, session)
                     responses.append({"topic_name": topic.topic_name, **failure})
                 await self._store.refresh()
@@ -190,36 +194,36 @@ class ShareAdminHandlers:
             return share_group_error(error)
         return {"responses": self._with_ids(responses, session)}
 
-    async def _delete_offsets(self, name: GroupName, topic: str, session: Session) -> Response:
-        if session.sees(Resource.TOPIC, topic) and topic not in self._store.queue_groups(name):
+    async def _delete_offsets(self, name: GroupName, topic: str, session: KafkaSession) -> Response:
+        if session.may_see(Resource.TOPIC, topic) and topic not in self._store.queue_groups(name):
             message = "the share group has no offsets for this topic"
             return {"error_code": ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, "error_message": message}
         try:
             await self._store.delete_queue_group(name, topic, session)
         except RaftmqError as error:
-            return share_partition_error(error, is_visible=session.sees(Resource.TOPIC, topic))
+            return share_partition_error(error, is_visible=session.may_see(Resource.TOPIC, topic))
         return {}
 
-    def _with_ids(self, topics: list[Response], session: Session) -> list[Response]:
+    def _with_ids(self, topics: list[Response], session: KafkaSession) -> list[Response]:
         def id_of(name: str) -> UUID:
             topic = self._store.image.topics.get(name)
-            return UUID(int=topic.topic_id if topic and session.sees(Resource.TOPIC, name) else 0)
+            return UUID(int=topic.topic_id if topic and session.may_see(Resource.TOPIC, name) else 0)
 
         return [{**topic, "topic_id": id_of(topic["topic_name"])} for topic in topics]
 
 
-def _describable(name: str, session: Session) -> GroupName:
-    if not session.sees(Resource.GROUP, name):
+def _require_describable(name: str, session: KafkaSession) -> GroupName:
+    if not session.may_see(Resource.GROUP, name):
         raise GroupError(ErrorCode.GROUP_AUTHORIZATION_FAILED)
     return GroupName(name)
 
 
-def _state(group: Membership) -> str:
+def _state(group: ShareMembership) -> str:
     group.expire()
     return "Stable" if group.members else "Empty"
 
 
-def _described(group: Membership, session: Session) -> Mapping[str, Any]:
+def _describe_group(group: ShareMembership, session: KafkaSession) -> Mapping[str, Any]:
     return {
         "group_state": _state(group),
         "group_epoch": group.epoch,
@@ -232,9 +236,11 @@ def _described(group: Membership, session: Session) -> Mapping[str, Any]:
                 "member_epoch": member.epoch,
                 "client_id": member.client_id,
                 "client_host": f"/{member.host}",
-                "subscribed_topic_names": [topic for topic in member.subscribed if session.sees(Resource.TOPIC, topic)],
+                "subscribed_topic_names": [
+                    topic for topic in member.subscribed if session.may_see(Resource.TOPIC, topic)
+                ],
                 "assignment": assignment_of(
-                    [topic for topic in member.assigned if session.sees(Resource.TOPIC, topic.name)]
+                    [topic for topic in member.assigned if session.may_see(Resource.TOPIC, topic.name)]
                 ),
             }
             for member_id, member in sorted(group.members.items())

@@ -81,7 +81,9 @@ def reset_duration_ms(group: ShareGroupSet) -> int | None:
     return match and int(sum(float(part or 0) * unit for part, unit in zip(match.groups(), _UNITS_MS, strict=True)))
 
 
-def applied(values: Mapping[str, str], names: Collection[str], topic: str, settings: QueueSettings) -> QueueSettings:
+def apply_configs(
+    values: Mapping[str, str], names: Collection[str], topic: str, settings: QueueSettings
+) -> QueueSettings:
     """Return `settings`, which are those of the queue group on `topic`, with the configs in `names` applied."""
     if LOCK_DURATION in names:
         settings = replace(settings, lease_ms=int(values[LOCK_DURATION]))
@@ -107,10 +109,12 @@ def delivery_limit(settings: QueueSettings) -> int:
 def initial_settings(values: Mapping[str, str], topic: str) -> QueueSettings:
     """Return the settings of a new queue group. With ``by_duration``, the caller must then seek."""
     is_latest = values[OFFSET_RESET] == "latest"
-    return applied(values, DEFAULTS, topic, QueueSettings(start="latest" if is_latest else "earliest", attempts_max=0))
+    return apply_configs(
+        values, DEFAULTS, topic, QueueSettings(start="latest" if is_latest else "earliest", attempts_max=0)
+    )
 
 
-def _in_force(queue_groups: Collection[QueueSettings]) -> dict[str, str]:
+def _effective_configs(queue_groups: Collection[QueueSettings]) -> dict[str, str]:
     """Return the configs that correspond to the settings of queue groups. If those differ, the lowest limits count."""
     if not queue_groups:
         return {}
@@ -128,7 +132,9 @@ def describe(
     """Return the configs that are in force for a share group as the entries of a DescribeConfigs response."""
     values = values_of(group)
     values |= {
-        name: value for name, value in _in_force(queue_groups).items() if value != values.get(name, defaults[name])
+        name: value
+        for name, value in _effective_configs(queue_groups).items()
+        if value != values.get(name, defaults[name])
     }
     return [
         {

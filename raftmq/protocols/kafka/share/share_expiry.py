@@ -16,7 +16,7 @@ from raftmq.common import rpc_methods
 from raftmq.common.ids import Term
 from raftmq.core.metadata.feature_gates import GROUP_KINDS
 from raftmq.errors import RaftmqError
-from raftmq.node.scheduling.scheduler import paced
+from raftmq.node.scheduling.scheduler import iterate_with_pauses
 from raftmq.protocols import privileged_calls
 from raftmq.protocols.client_context import ClientContext
 from raftmq.protocols.kafka.groups.group_coordinators import GroupName
@@ -40,7 +40,7 @@ class ShareGroupExpiry:
     ) -> None:
         self._members = members
         self._store = store
-        self._node = node.elevated(privileged_calls.SHARE_GROUP_EXPIRY)
+        self._node = node.with_node_permissions(privileged_calls.SHARE_GROUP_EXPIRY)
         self._retention_ms = retention_ms
         self._step_ms = min(max(retention_ms // STEPS, STEP_MS_MIN), STEP_MS_MAX)
 
@@ -51,16 +51,18 @@ class ShareGroupExpiry:
             before = empty
             empty = {}
             image = self._store.image
-            async for name in paced(sorted(image.share_groups) if image.cluster_version >= GROUP_KINDS else ()):
+            async for name in iterate_with_pauses(
+                sorted(image.share_groups) if image.cluster_version >= GROUP_KINDS else ()
+            ):
                 with suppress(GroupError, RaftmqError):  # it has members or another coordinator, or is unavailable
                     group = self._members.membership(GroupName(name))
                     async with group.lock:
                         group.expect_empty()
                         empty[name] = group.term, group.epoch
                         if before.get(name) == empty[name]:
-                            await self._age(name)
+                            await self._advance_idle_time(name)
 
-    async def _age(self, name: str) -> None:
+    async def _advance_idle_time(self, name: str) -> None:
         """Account for one step in which the group had no members. The caller holds its lock, so that none can join."""
         group = self._store.get(name)
         deliveries = 0
@@ -75,5 +77,5 @@ class ShareGroupExpiry:
         if idle_ms < self._retention_ms:
             if (aged := replace(group, idle_ms=idle_ms, deliveries=deliveries)) != group:
                 await self._store.try_replace(group, aged)
-        elif await self._store.try_replace(group, group.deleted()):
+        elif await self._store.try_replace(group, group.as_deleted()):
             _log.info("deleted a share group that was not used", queue=name, unused_ms=idle_ms)

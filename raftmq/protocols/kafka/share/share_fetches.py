@@ -22,7 +22,7 @@ from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.broker.queues.receive import BYTES_MAX
 from raftmq.node.queues.orphaned_leases import share_worker
 from raftmq.protocols.kafka.groups.group_coordinators import authorized_member
-from raftmq.protocols.kafka.session import Response, Session
+from raftmq.protocols.kafka.session import KafkaSession, Response
 from raftmq.protocols.kafka.share import share_configs
 from raftmq.protocols.kafka.share.share_acknowledgements import (
     AcknowledgementBatch,
@@ -30,13 +30,13 @@ from raftmq.protocols.kafka.share.share_acknowledgements import (
     acknowledge,
     offsets_by_type,
 )
-from raftmq.protocols.kafka.share.share_acquisition import Acquisition, Source, encode, last_attempt
+from raftmq.protocols.kafka.share.share_acquisition import Acquisition, SharePartitionSource, encode, last_attempt
 from raftmq.protocols.kafka.share.share_members import check_member_id
 from raftmq.protocols.kafka.share.share_sessions import (
     CLOSE,
     OPEN,
     PARTITIONS_MAX,
-    Acquired,
+    AcquiredRecords,
     SharePartition,
     ShareSession,
     ShareSessions,
@@ -67,7 +67,9 @@ class ShareFetchHandlers:
         self._view = view
         self._sessions = sessions
 
-    async def acknowledge(self, request: request_types.ShareAcknowledge, _version: int, session: Session) -> Response:
+    async def acknowledge(
+        self, request: request_types.ShareAcknowledge, _version: int, session: KafkaSession
+    ) -> Response:
         try:
             if request.share_session_epoch == OPEN:
                 raise GroupError(ErrorCode.INVALID_SHARE_SESSION_EPOCH, "only ShareFetch can open a share session")
@@ -75,12 +77,12 @@ class ShareFetchHandlers:
         except (GroupError, RaftmqError) as error:
             return share_group_error(error)
         results: _Results = defaultdict(dict)
-        await self._acknowledge_all(share, request, _unmetered(session), results, "")
+        await self._acknowledge_all(share, request, _without_quotas(session), results, "")
         if session.is_metered:
             await session.charge_request(rpc_methods.ACK, 0)
         return await self._respond(share, request, results)
 
-    async def fetch(self, request: request_types.ShareFetch, _version: int, session: Session) -> Response:
+    async def fetch(self, request: request_types.ShareFetch, _version: int, session: KafkaSession) -> Response:
         try:
             _check(request)
             share = self._session(request, session)
@@ -88,7 +90,7 @@ class ShareFetchHandlers:
         except (GroupError, RaftmqError) as error:
             return share_group_error(error)
         results: _Results = defaultdict(dict)
-        calls = _unmetered(session)
+        calls = _without_quotas(session)
         is_metered = session.is_metered
         acknowledging = self._acknowledge_all(share, request, calls, results, "acknowledge_")
         if request.max_wait_ms <= 0 or not _only_accepts(request):  # otherwise they share a log entry with the lease
@@ -98,13 +100,13 @@ class ShareFetchHandlers:
         if request.share_session_epoch != CLOSE and request.max_records > 0:
             size = await self._acquire(share, request, calls, results)
             if is_metered:
-                session.calls.quotas.answered(session.quota_principal, rpc_methods.RECEIVE, size)
+                session.calls.quotas.charge_response(session.quota_principal, rpc_methods.RECEIVE, size)
         await acknowledging
         return await self._respond(share, request, results)
 
     # -- sessions ----------------------------------------------------------------------------------------------------
 
-    def _session(self, request: _Request, session: Session) -> ShareSession:
+    def _session(self, request: _Request, session: KafkaSession) -> ShareSession:
         check_name(request.group_id or "")
         check_member_id(request.member_id)
         group = authorized_member(request.group_id or "", session)
@@ -129,7 +131,7 @@ class ShareFetchHandlers:
     async def _respond(self, share: ShareSession, request: _Request, results: _Results) -> Response:
         if request.share_session_epoch == CLOSE and (releases := self._sessions.close(share)):
             await asyncio.wait(releases)
-        self._sessions.account(share)
+        self._sessions.charge_memory(share)
         topics: dict[int, list[Response]] = {}
         for key, fields in results.items():
             topics.setdefault(key.topic_id, []).append({"partition_index": key.number, **fields})
@@ -143,7 +145,7 @@ class ShareFetchHandlers:
             "responses": [{"topic_id": UUID(int=at), "partitions": partitions} for at, partitions in topics.items()],
         }
 
-    def _source(self, share: ShareSession, key: SharePartition, session: Session) -> Source:
+    def _source(self, share: ShareSession, key: SharePartition, session: KafkaSession) -> SharePartitionSource:
         """Look up a partition of a request. Raise GroupError unless the client can consume it on this node."""
         image = self._view.image
         topic = image.topic_by_id(key.topic_id)
@@ -160,12 +162,12 @@ class ShareFetchHandlers:
             raise GroupError(ErrorCode.NOT_LEADER_OR_FOLLOWER)
         if (queue_group := queue_groups.find(image, topic.topic_id, share.group)) is None:
             raise GroupError(ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, "no member of the group has subscribed to the topic")
-        return Source(key, topic, raft_group, queue_group)
+        return SharePartitionSource(key, topic, raft_group, queue_group)
 
     # -- acknowledging -----------------------------------------------------------------------------------------------
 
     def _acknowledge_all(
-        self, share: ShareSession, request: _Request, session: Session, results: _Results, prefix: str
+        self, share: ShareSession, request: _Request, session: KafkaSession, results: _Results, prefix: str
     ) -> Awaitable[object]:
         """Start to apply the acknowledgements of a request. `prefix` precedes the names of their fields in `results`.
 
@@ -175,7 +177,7 @@ class ShareFetchHandlers:
         def fail(key: SharePartition, error: GroupError | RaftmqError) -> None:
             results[key].update({prefix + name: value for name, value in share_partition_error(error).items()})
 
-        async def apply(source: Source, term: Term, kind: int, tokens: dict[int, bytes]) -> None:
+        async def apply(source: SharePartitionSource, term: Term, kind: int, tokens: dict[int, bytes]) -> None:
             is_kept = kind == AcknowledgeType.RENEW
             try:
                 await acknowledge(session, source.topic.name, source.queue_group, term, kind, tokens.values())
@@ -185,7 +187,7 @@ class ShareFetchHandlers:
                 fail(source.key, error)
                 is_kept = True  # for a retry
             if is_kept:
-                self._hold(share, source, term, tokens, source.queue_group.settings.lease_ms)
+                self._track_acquired(share, source, term, tokens, source.queue_group.settings.lease_ms)
 
         calls = []
         for key, batches in _acknowledgements(request).items():
@@ -203,7 +205,7 @@ class ShareFetchHandlers:
     # -- acquiring ---------------------------------------------------------------------------------------------------
 
     async def _acquire(
-        self, share: ShareSession, request: request_types.ShareFetch, session: Session, results: _Results
+        self, share: ShareSession, request: request_types.ShareFetch, session: KafkaSession, results: _Results
     ) -> int:
         """Lease records and add them to `results`. Return their size in bytes."""
         sources = []
@@ -214,7 +216,7 @@ class ShareFetchHandlers:
                 results[key].update(share_partition_error(error))
         share.turn += 1
         first = share.turn % max(1, len(sources))
-        room = self._sessions.room(share, 1 if share.expects_last_attempt else request.max_records)
+        room = self._sessions.acquirable_count(share, 1 if share.expects_last_attempt else request.max_records)
         size = min(max(request.max_bytes, 1), BYTES_MAX)
         wait_ms = min(max(request.max_wait_ms, 0), WAIT_MS_MAX)
         acquisition = Acquisition(session, self._view.queues, share_worker(share.member_id))
@@ -223,7 +225,7 @@ class ShareFetchHandlers:
                 await acquisition.run(sources[first:] + sources[:first], room, size, wait_ms)
         except BaseException:
             for source, response in acquisition.received:
-                self._give_back(share, source, response.messages)
+                self._release_messages(share, source, response.messages)
             raise
         for key, failure in acquisition.errors.items():
             results[key].update(share_partition_error(failure))
@@ -248,29 +250,33 @@ class ShareFetchHandlers:
             else:
                 kept = [message for message in messages if message is alone]
                 surplus = [message for message in messages if message is not alone]
-            self._give_back(share, source, surplus)
+            self._release_messages(share, source, surplus)
             if kept:
                 by_offset = {message.offset: message for message in kept}
                 tokens = {offset: message.token for offset, message in by_offset.items()}
                 term = Term(response.header.leader_epoch)  # this node may have been elected again during the wait
-                self._hold(share, source, term, tokens, response.lease.ToMilliseconds())
+                self._track_acquired(share, source, term, tokens, response.lease.ToMilliseconds())
                 fields = encode(source, by_offset, term)
                 results[source.key].update(fields)
                 room = room - len(kept)
                 sent = sent + sum(map(len, fields["records"]))
         return sent
 
-    def _hold(self, share: ShareSession, source: Source, term: Term, tokens: dict[int, bytes], lease_ms: int) -> None:
-        self._sessions.hold(share, source.key, _none_acquired(source, term), tokens, lease_ms)
+    def _track_acquired(
+        self, share: ShareSession, source: SharePartitionSource, term: Term, tokens: dict[int, bytes], lease_ms: int
+    ) -> None:
+        self._sessions.add_acquired(share, source.key, _none_acquired(source, term), tokens, lease_ms)
 
-    def _give_back(self, share: ShareSession, source: Source, messages: Sequence[queue_pb2.QueueMessage]) -> None:
+    def _release_messages(
+        self, share: ShareSession, source: SharePartitionSource, messages: Sequence[queue_pb2.QueueMessage]
+    ) -> None:
         if messages:
             tokens = [message.token for message in messages]
             self._sessions.release(share, source.topic.name, source.queue_group, tokens, undelivered=True)
 
 
-def _none_acquired(source: Source, term: Term) -> Acquired:
-    return Acquired(source.topic.name, source.raft_group, source.queue_group, term)
+def _none_acquired(source: SharePartitionSource, term: Term) -> AcquiredRecords:
+    return AcquiredRecords(source.topic.name, source.raft_group, source.queue_group, term)
 
 
 def _check(request: request_types.ShareFetch) -> None:
@@ -294,7 +300,7 @@ def _only_accepts(request: _Request) -> bool:
     return all(set(batch.acknowledge_types or ()) == {AcknowledgeType.ACCEPT} for batch in batches)
 
 
-def _unmetered(session: Session) -> Session:
+def _without_quotas(session: KafkaSession) -> KafkaSession:
     """Return the client's context without its quotas, which the caller applies itself."""
     if not session.is_metered:
         return session

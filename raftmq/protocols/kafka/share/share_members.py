@@ -23,7 +23,7 @@ from raftmq.node.scheduling.scheduler import Extension
 from raftmq.protocols import privileged_calls
 from raftmq.protocols.kafka.groups.classic_coordinator import GroupHandlers
 from raftmq.protocols.kafka.groups.group_coordinators import GroupCoordinators, GroupName, authorized_member
-from raftmq.protocols.kafka.session import Response, Session
+from raftmq.protocols.kafka.session import KafkaSession, Response
 from raftmq.protocols.kafka.share import share_configs
 from raftmq.protocols.kafka.share.share_assignor import AssignedTopic, Subscriptions
 from raftmq.protocols.kafka.share.share_store import CHANGE_WITHIN_MS, ShareGroupStore, check_name
@@ -58,7 +58,7 @@ class ShareMember:
 
 
 @dataclass(slots=True)
-class Membership:
+class ShareMembership:
     """The members of one share group, during one term of its coordinator."""
 
     term: Term
@@ -77,7 +77,7 @@ class Membership:
     A queue group covers all partitions of its topic, but Kafka initializes only those that a reset names."""
 
     def expire(self) -> None:
-        now = _now()
+        now = _loop_time()
         for member_id in [member_id for member_id, member in self.members.items() if member.expires_at <= now]:
             member = self.members[member_id]
             if member.expires_at + self.extension(now - member.last_seen_at, member.quota_principal) <= now:
@@ -101,7 +101,7 @@ class Membership:
         self.expire()
         if self.members:
             raise GroupError(ErrorCode.NON_EMPTY_GROUP, "the share group has members: stop its consumers first")
-        if _now() < self.complete_at:
+        if _loop_time() < self.complete_at:
             raise GroupError(ErrorCode.COORDINATOR_LOAD_IN_PROGRESS, "the group's coordinator has just changed")
 
 
@@ -120,7 +120,7 @@ class ShareMemberHandlers:
         self._coordinators = coordinators
         self._classic = classic
         self._store = store
-        self._groups: dict[str, Membership] = {}
+        self._groups: dict[str, ShareMembership] = {}
         self._terms: dict[GroupId | None, tuple[Term, float]] = {}
         """The latest term in which this node led each coordinator partition, and when it was first noticed."""
 
@@ -140,7 +140,7 @@ class ShareMemberHandlers:
     def _term_began_at(self, name: str, term: Term) -> float:
         at = self._coordinators.group_id(name)
         if at not in self._terms or self._terms[at][0] != term:
-            self._terms[at] = term, _now()
+            self._terms[at] = term, _loop_time()
         return self._terms[at][1]
 
     def is_consumer_group(self, name: GroupName) -> bool:
@@ -148,9 +148,9 @@ class ShareMemberHandlers:
 
         If both kinds of group were created at the same moment, the name belongs to the consumer group.
         """
-        return self._coordinators.known(name) is not None or bool(self._classic.group(name).members)
+        return self._coordinators.find_group(name) is not None or bool(self._classic.group(name).members)
 
-    def membership(self, name: GroupName, *, creates: bool = False) -> Membership:
+    def membership(self, name: GroupName, *, creates: bool = False) -> ShareMembership:
         """Return the members of a share group. Raise GroupError if this node is not its coordinator, or if the group is
         missing and the caller does not create it.
         """
@@ -167,12 +167,14 @@ class ShareMemberHandlers:
         if group is None or group.term != term:
             interval_s = int(share_configs.value_of(record, share_configs.HEARTBEAT_INTERVAL)) / 1000
             complete_at = self._term_began_at(name, term) + 2 * interval_s
-            group = self._groups[name] = Membership(
+            group = self._groups[name] = ShareMembership(
                 term, complete_at if record.exists else 0.0, self._coordinators.extension_s
             )
         return group
 
-    async def heartbeat(self, request: request_types.ShareGroupHeartbeat, _version: int, session: Session) -> Response:
+    async def heartbeat(
+        self, request: request_types.ShareGroupHeartbeat, _version: int, session: KafkaSession
+    ) -> Response:
         try:
             _check(request)
             name = authorized_member(request.group_id, session)
@@ -186,8 +188,8 @@ class ShareMemberHandlers:
             member.rack = (request.rack_id or "")[:NAME_SHOWN] or member.rack
             record = self._store.get(name)
             member.quota_principal = session.quota_principal
-            member.last_seen_at = _now()
-            member.expires_at = _now() + int(share_configs.value_of(record, share_configs.SESSION_TIMEOUT)) / 1000
+            member.last_seen_at = _loop_time()
+            member.expires_at = _loop_time() + int(share_configs.value_of(record, share_configs.SESSION_TIMEOUT)) / 1000
             group.put(request.member_id, member, sorted({sys.intern(topic) for topic in topics}))
             await self._assign(name, group, request.member_id, member, session)
         except (GroupError, RaftmqError) as error:
@@ -200,7 +202,7 @@ class ShareMemberHandlers:
         }
 
     async def _assign(
-        self, name: GroupName, group: Membership, member_id: str, member: ShareMember, session: Session
+        self, name: GroupName, group: ShareMembership, member_id: str, member: ShareMember, session: KafkaSession
     ) -> None:
         """Give the member its share of the partitions, and raise its epoch if that changes anything."""
         try:
@@ -227,12 +229,12 @@ class ShareMemberHandlers:
         member.assigned = assigned
 
     def is_initialized(self, name: GroupName, topic: str, partition: int) -> bool:
-        """Return whether a partition of one of the group's topics has a start offset. See ``Membership``."""
+        """Return whether a partition of one of the group's topics has a start offset. See ``ShareMembership``."""
         group = self._groups.get(name)
         return group is None or topic not in group.initialized or partition in group.initialized[topic]
 
     async def add_topics(
-        self, name: GroupName, group: Membership, topics: Sequence[str], session: Session
+        self, name: GroupName, group: ShareMembership, topics: Sequence[str], session: KafkaSession
     ) -> Collection[str]:
         """Create the group and its missing queue groups, at the configured start, and return the topics of those. The
         caller holds the group's lock.
@@ -247,7 +249,7 @@ class ShareMemberHandlers:
             if topic in self._store.queue_groups(name):
                 request = queue_pb2.SeekGroupRequest(topic=topic, group=name)
                 request.appended_at.FromMilliseconds(start_ms)
-                node = session.elevated(privileged_calls.SHARE_GROUP_START)
+                node = session.with_node_permissions(privileged_calls.SHARE_GROUP_START)
                 for partition in (await node.call(rpc_methods.SEEK_GROUP, request, CHANGE_WITHIN_MS)).partitions:
                     if partition.HasField("error"):
                         raise grpc_status.from_message(partition.error)
@@ -270,7 +272,7 @@ def _check(request: request_types.ShareGroupHeartbeat) -> None:
         )
 
 
-def _member(group: Membership, request: request_types.ShareGroupHeartbeat, session: Session) -> ShareMember:
+def _member(group: ShareMembership, request: request_types.ShareGroupHeartbeat, session: KafkaSession) -> ShareMember:
     """Return the member that has sent a heartbeat, or a new one if it joins. Raise GroupError if it is not accepted."""
     member = group.members.get(request.member_id)
     if request.member_epoch == JOIN:
@@ -295,5 +297,5 @@ def assignment_of(topics: Sequence[AssignedTopic]) -> Response:
     }
 
 
-def _now() -> float:
+def _loop_time() -> float:
     return asyncio.get_running_loop().time()

@@ -21,7 +21,7 @@ from raftmq.node.background_tasks import BackgroundTasks, log_bug
 from raftmq.node.replica.local_replicas import LocalReplicas
 from raftmq.node.scheduling.memory_budget import MemoryBudget, Purpose
 from raftmq.protocols import privileged_calls
-from raftmq.protocols.kafka.session import Session
+from raftmq.protocols.kafka.session import KafkaSession
 from raftmq.protocols.kafka.share.share_acknowledgements import release_call
 from raftmq.protocols.kafka.wire.errors import ErrorCode, GroupError
 
@@ -47,7 +47,7 @@ class SharePartition(NamedTuple):
 
 
 @dataclass(slots=True)
-class Acquired:
+class AcquiredRecords:
     """The records of one partition that a member has yet to acknowledge. Both mappings have the same offsets."""
 
     topic: str
@@ -80,12 +80,12 @@ class ShareSession:
     user: str
     group: str
     member_id: str
-    connection: Session
+    connection: KafkaSession
     """The connection that has opened the session most recently. Requests may also arrive on others."""
     epoch: int = 1
     """The epoch of the next request."""
     partitions: dict[SharePartition, None] = field(default_factory=dict)
-    acquired: dict[SharePartition, Acquired] = field(default_factory=dict)
+    acquired: dict[SharePartition, AcquiredRecords] = field(default_factory=dict)
     """It includes partitions that the member no longer fetches, because it may still acknowledge their records."""
     turn: int = 0
     """The number of fetches so far, so that each begins with another partition."""
@@ -117,7 +117,7 @@ class ShareSessions:
         self.is_stopping = False
         """Whether the node is shutting down. The records that it releases then do not count as delivered."""
 
-    def open(self, group: str, member_id: str, connection: Session) -> ShareSession:
+    def open(self, group: str, member_id: str, connection: KafkaSession) -> ShareSession:
         """Start a session. It takes over the records of the member's previous one. Raise GroupError at a limit."""
         key = connection.caller.name, group, member_id
         if (share := self._sessions.get(key)) is None:
@@ -132,10 +132,10 @@ class ShareSessions:
         share.connection = connection
         share.epoch = 1
         share.partitions = {}
-        self.account(share)
+        self.charge_memory(share)
         return share
 
-    def resume(self, group: str, member_id: str, epoch: int, connection: Session) -> ShareSession:
+    def resume(self, group: str, member_id: str, epoch: int, connection: KafkaSession) -> ShareSession:
         """Return the session that a request continues or closes. Raise GroupError if the client must open a new one."""
         share = self._sessions.get((connection.caller.name, group, member_id))
         if share is None:
@@ -165,18 +165,18 @@ class ShareSessions:
 
     # -- records -----------------------------------------------------------------------------------------------------
 
-    def room(self, share: ShareSession, wanted: int) -> int:
+    def acquirable_count(self, share: ShareSession, wanted: int) -> int:
         """Return how many of the `wanted` records the session may acquire now."""
         if min(RECORDS_MAX - share.records, self._spare_bytes() // RECORD_BYTES) < wanted:
             for acquired in share.acquired.values():
                 acquired.forget_expired()
-            self.account(share)
+            self.charge_memory(share)
         records = share.records
         affordable = max(self._spare_bytes() // RECORD_BYTES, 0 if records else 1)  # no session starves
         return min(wanted, RECORDS_MAX - records, affordable)
 
-    def hold(
-        self, share: ShareSession, key: SharePartition, new: Acquired, tokens: Mapping[int, bytes], lease_ms: int
+    def add_acquired(
+        self, share: ShareSession, key: SharePartition, new: AcquiredRecords, tokens: Mapping[int, bytes], lease_ms: int
     ) -> None:
         """Add records to a session. `new` is used if it has none of this partition. Only the latest term's are kept."""
         held = share.acquired.get(key)
@@ -189,17 +189,17 @@ class ShareSessions:
         elif self._timer is None:
             self._timer = asyncio.get_running_loop().call_later(LEADERS_CHECKED_EVERY_S, self._check_leaders)
 
-    def account(self, share: ShareSession) -> None:
+    def charge_memory(self, share: ShareSession) -> None:
         """Charge the session's present size to the memory budget."""
         size = SESSION_BYTES + len(share.partitions) * PARTITION_BYTES + share.records * RECORD_BYTES
         size = size if share.is_open else 0
         self._budget.take(size, Purpose.SESSIONS)
-        self._budget.give(share.bytes, Purpose.SESSIONS)
+        self._budget.release(share.bytes, Purpose.SESSIONS)
         self._bytes += size - share.bytes
         share.bytes = size
 
     def _spare_bytes(self) -> int:
-        limit = self._budget.allowed // BUDGET_SHARE if self._budget.limit else 2**62
+        limit = self._budget.allowed_bytes // BUDGET_SHARE if self._budget.limit else 2**62
         return limit - self._bytes
 
     def _check_leaders(self) -> None:
@@ -219,7 +219,7 @@ class ShareSessions:
         self, share: ShareSession, keys: Sequence[SharePartition], *, undelivered: bool
     ) -> list[asyncio.Task[None]]:
         held = [share.acquired.pop(key) for key in keys]
-        self.account(share)
+        self.charge_memory(share)
         return [
             self.release(
                 share, holding.topic, holding.queue_group, list(holding.tokens.values()), undelivered=undelivered
@@ -232,7 +232,7 @@ class ShareSessions:
         self, share: ShareSession, topic: str, group: QueueGroupRecord, tokens: Sequence[bytes], *, undelivered: bool
     ) -> asyncio.Task[None]:
         """Release records in the background. If that fails, their leases expire."""
-        node = share.connection.elevated(privileged_calls.SHARE_SESSION_RELEASE)
+        node = share.connection.with_node_permissions(privileged_calls.SHARE_SESSION_RELEASE)
         node.activity = None
 
         async def release() -> None:

@@ -23,7 +23,7 @@ from raftmq.errors import InvalidArgument, NotFound, NotReady, PermissionDenied,
 from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.broker.queues.groups import settings_to_proto
 from raftmq.node.controller.share_groups import try_set
-from raftmq.protocols.kafka.session import Session
+from raftmq.protocols.kafka.session import KafkaSession
 from raftmq.protocols.kafka.share import share_configs
 from raftmq.protocols.kafka.share.share_configs import DEAD_LETTER_TOPIC, LOCK_DURATION
 from raftmq.settings import QueueSettings
@@ -65,7 +65,7 @@ class ShareGroupStore:
     def queue_groups(self, name: str) -> dict[str, QueueGroupRecord]:
         return queue_groups_of(self.image, self.get(name))
 
-    def _configured(self, name: str) -> dict[str, QueueGroupRecord]:
+    def _configured_queue_groups(self, name: str) -> dict[str, QueueGroupRecord]:
         """Return the queue groups to which a share group's configs apply. They include those that it has not joined in
         this cluster, because a mirror has copied them or an operator has created them with the kind "share".
         """
@@ -101,7 +101,7 @@ class ShareGroupStore:
 
     # -- topics ------------------------------------------------------------------------------------------------------
 
-    async def add_topics(self, name: str, topics: Collection[str], session: Session) -> Collection[str]:
+    async def add_topics(self, name: str, topics: Collection[str], session: KafkaSession) -> Collection[str]:
         """Create the share group if it is missing, and add those of `topics` that exist. Return the topics whose queue
         groups were created. The caller must have checked that the client may read the group and the topics.
         """
@@ -113,14 +113,14 @@ class ShareGroupStore:
 
         def change_of(current: ShareGroupSet) -> _Change:
             added = [topic for topic in topics if self.topic(topic)]
-            missing = [topic for topic in added if self._view.controller.queue_groups.known(topic, name) is None]
+            missing = [topic for topic in added if self._view.controller.queue_groups.find_group(topic, name) is None]
             names = tuple(sorted({*queue_groups_of(self.image, current), *added}))
             group = replace(current, exists=True, topics=names, idle_ms=0)
             return group, {topic: self._initial_settings(group, topic, session) for topic in missing}
 
         return (await self._change(name, change_of))[1].keys()
 
-    def _initial_settings(self, group: ShareGroupSet, topic: str, session: Session) -> QueueSettings:
+    def _initial_settings(self, group: ShareGroupSet, topic: str, session: KafkaSession) -> QueueSettings:
         """Return the settings of a new queue group, which keeps its dead letters if it cannot copy them."""
         settings = share_configs.initial_settings(self._values(group), topic)
         if not NEW_CLUSTER < self.image.cluster_version < GROUP_KINDS:  # otherwise it gets its kind with that version
@@ -140,21 +140,21 @@ class ShareGroupStore:
             return replace(settings, dead_letter_topic="", dead_letter_remove=False)
         return settings
 
-    async def delete_queue_group(self, name: str, topic: str, session: Session) -> None:
+    async def delete_queue_group(self, name: str, topic: str, session: KafkaSession) -> None:
         await session.call(rpc_methods.DELETE_GROUP, queue_pb2.DeleteGroupRequest(topic=topic, group=name))
 
-    async def delete(self, name: str, session: Session) -> None:
+    async def delete(self, name: str, session: KafkaSession) -> None:
         """Delete a share group with its queue groups, if the client may delete them all. Its configs stay."""
         await self.refresh()
         topics = self.queue_groups(name)
-        if not all(session.sees(Resource.TOPIC, topic) for topic in topics):
+        if not all(session.may_see(Resource.TOPIC, topic) for topic in topics):
             raise PermissionDenied(f"{session.caller} may not describe all topics of share group {name}")
         for topic in topics:
             with suppress(NotFound):  # another request has deleted it
                 await self.delete_queue_group(name, topic, session)
-        change = self._change(name, lambda current: (current.deleted(), {}))
+        change = self._change(name, lambda current: (current.as_deleted(), {}))
         audited_as = groups_pb2.DeleteConsumerGroupRequest(group=name)
-        await session.audited(rpc_methods.DELETE_CONSUMER_GROUP, audited_as, change)
+        await session.with_audit(rpc_methods.DELETE_CONSUMER_GROUP, audited_as, change)
 
     async def try_replace(self, current: ShareGroupSet, group: ShareGroupSet) -> bool:
         """Replace the record of a share group, and return False if it is no longer `current`."""
@@ -162,15 +162,15 @@ class ShareGroupStore:
 
     # -- configs -----------------------------------------------------------------------------------------------------
 
-    async def describe_configs(self, name: str, session: Session) -> list[dict[str, Any]]:
-        if not session.sees(Resource.GROUP, name):
+    async def describe_configs(self, name: str, session: KafkaSession) -> list[dict[str, Any]]:
+        if not session.may_see(Resource.GROUP, name):
             raise PermissionDenied(f"{session.caller} may not describe group {name[:100]!r}")
         await self.refresh()
-        in_force = [group.settings for group in self._configured(name).values()]
+        in_force = [group.settings for group in self._configured_queue_groups(name).values()]
         return share_configs.describe(self.get(name), self._defaults, in_force)
 
     async def alter_configs(
-        self, name: str, changes: Mapping[str, str | None], session: Session, *, validate_only: bool
+        self, name: str, changes: Mapping[str, str | None], session: KafkaSession, *, validate_only: bool
     ) -> None:
         """Change configs, and apply them to the group's queue groups as the client. None restores a default.
 
@@ -199,17 +199,17 @@ class ShareGroupStore:
         await self._apply(group, named, session, validate_only=True)
         if not validate_only:
             await self._apply(group, named, session)
-            group, _ = await session.audited(rpc_methods.SET_GROUP, request, self._change(name, change_of))
+            group, _ = await session.with_audit(rpc_methods.SET_GROUP, request, self._change(name, change_of))
             await self._apply(group, named, session)  # to the queue groups that members have created meanwhile
 
     async def _apply(
-        self, group: ShareGroupSet, configs: Collection[str], session: Session, *, validate_only: bool = False
+        self, group: ShareGroupSet, configs: Collection[str], session: KafkaSession, *, validate_only: bool = False
     ) -> None:
-        for topic, queue_group in self._configured(group.name).items():
-            settings = share_configs.applied(self._values(group), configs, topic, queue_group.own_settings)
+        for topic, queue_group in self._configured_queue_groups(group.name).items():
+            settings = share_configs.apply_configs(self._values(group), configs, topic, queue_group.own_settings)
             if settings == queue_group.own_settings:
                 continue
-            if not session.sees(Resource.TOPIC, topic):
+            if not session.may_see(Resource.TOPIC, topic):
                 raise PermissionDenied(f"{session.caller} may not describe all topics of share group {group.name}")
             request = queue_pb2.SetGroupRequest(
                 topic=topic,

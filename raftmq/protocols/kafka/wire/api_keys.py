@@ -98,7 +98,7 @@ class Api:
         request: SimpleNamespace = self._reader(version)(data, at)[0]
         return request
 
-    def offers(self, version: int) -> bool:
+    def supports_version(self, version: int) -> bool:
         return self.first <= version <= self.last
 
     def is_flexible(self, version: int) -> bool:

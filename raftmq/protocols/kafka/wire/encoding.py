@@ -78,11 +78,11 @@ def _field(line: str, below: Sequence[str]) -> Field:
     kind = _fields(below) if below else shape.strip("[]")
     is_array = shape[0] == "["
     is_nullable = null is not None
-    missing = _missing(kind, is_array, is_nullable) if default is None else default == "true" or int(default)
+    missing = _default_value(kind, is_array, is_nullable) if default is None else default == "true" or int(default)
     return Field(name, kind, is_array, is_nullable, int(first or 0), int(last or _ANY_VERSION), missing)
 
 
-def _missing(kind: str | tuple[Field, ...], is_array: bool, is_nullable: bool) -> Any:
+def _default_value(kind: str | tuple[Field, ...], is_array: bool, is_nullable: bool) -> Any:
     if is_nullable:
         return None
     if is_array:

@@ -165,7 +165,7 @@ def admin_error(error: RaftmqError, code: ErrorCode | None = None) -> dict[str, 
     return {"error_code": code, "error_message": error.message}
 
 
-def reading_code(error: RaftmqError) -> ErrorCode:
+def fetch_error_code(error: RaftmqError) -> ErrorCode:
     """Return the Kafka error code that Fetch and ListOffsets report for a broker error.
 
     Transient errors become NOT_LEADER_OR_FOLLOWER, which consumers retry; they pass other codes to the application.
@@ -214,7 +214,7 @@ def share_partition_error(error: RaftmqError | GroupError, *, is_visible: bool =
     elif isinstance(error, errors.UnknownQueueGroup):
         code = ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
     else:
-        code = reading_code(error)
+        code = fetch_error_code(error)
     return {"error_code": code, "error_message": error.message}
 
 

@@ -60,7 +60,7 @@ class FrameReader:
         else:
             self._reader.set_exception(TimeoutError())
 
-    def _time_idle(self, since: float) -> None:
+    def _start_idle_timer(self, since: float) -> None:
         self._idle_since = since
         if self._idle_timer is None:
             self._idle_timer = self._loop.call_later(IDLE_S, self._check_idle)
@@ -72,7 +72,7 @@ class FrameReader:
         """
         while len(self._arrived) - self._at < _SIZE_BYTES:
             self._arrived, self._at = self._arrived[self._at :], 0  # release consumed bytes before idling
-            self._time_idle(self._loop.time())
+            self._start_idle_timer(self._loop.time())
             more = await self._reader.read(CHUNK_BYTES)
             self._idle_since = None
             if not more:

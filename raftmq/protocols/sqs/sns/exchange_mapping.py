@@ -25,10 +25,10 @@ from raftmq.protocols.sqs.attributes import (
     TAGS_MAX,
     only_allows,
 )
-from raftmq.protocols.sqs.errors import SqsError, shown
+from raftmq.protocols.sqs.errors import SqsError, format_value
 from raftmq.protocols.sqs.record_mapping import as_uuid
 from raftmq.protocols.sqs.request_parameters import json_object
-from raftmq.protocols.sqs.sns.filters import BadPolicy, Policy, compiled
+from raftmq.protocols.sqs.sns.filters import BadPolicy, Policy, compile_policy
 from raftmq.protocols.sqs.stored_attributes import MESSAGE_BYTES_MAX
 
 BODY = "MessageBody"
@@ -40,33 +40,33 @@ _CHOICES = {"TracingConfig": ("PassThrough", "Active"), "SignatureVersion": ("1"
 _NAME = re.compile(r"[A-Za-z0-9_-]{1,249}|[A-Za-z0-9_-]{1,244}\.fifo")
 
 
-class _Stored(BaseModel):
+class _StoredLabel(BaseModel):
     model_config = ConfigDict(frozen=True, strict=True, defer_build=True)
 
     def _label(self) -> str:
         return SNS + self.model_dump_json(exclude_defaults=True)
 
 
-def bad(problem: str) -> SqsError:
+def invalid_parameter_error(problem: str) -> SqsError:
     return SqsError("InvalidParameter", f"Invalid parameter: {problem}")
 
 
-def _flag(name: str, value: str) -> bool:
+def _parse_flag(name: str, value: str) -> bool:
     if value.lower() not in ("true", "false"):
-        raise bad(f"{name}: must be true or false, not {shown(value)}")
+        raise invalid_parameter_error(f"{name}: must be true or false, not {format_value(value)}")
     return value.lower() == "true"
 
 
 def _require_empty(name: str, value: str) -> None:
     """Reject an unsupported attribute unless it is empty or 0, which tools send for attributes that they do not use."""
     if value not in ("", "0"):
-        raise bad(f"Attributes: {shown(name)} is not supported")
+        raise invalid_parameter_error(f"Attributes: {format_value(name)} is not supported")
 
 
 # -- topics ------------------------------------------------------------------------------------------------------------
 
 
-class TopicLabel(_Stored):
+class TopicLabel(_StoredLabel):
     """The attributes and tags of an SNS topic."""
 
     is_fifo: bool = False
@@ -100,25 +100,25 @@ class TopicLabel(_Stored):
             "FifoThroughputScope": "MessageGroup" if self.deduplicates_in_group else "Topic",
         }
 
-    def changed(self, attributes: Mapping[str, str]) -> TopicLabel:
+    def with_attributes(self, attributes: Mapping[str, str]) -> TopicLabel:
         """Return a copy with these attributes. Raise SqsError if one is invalid."""
         texts = dict(self.texts)
         changes: dict[str, object] = {"texts": texts}
         for name, value in attributes.items():
             if name == "DisplayName":
                 if len(value) > DISPLAY_NAME_MAX:
-                    raise bad(f"DisplayName: must have at most {DISPLAY_NAME_MAX} characters")
+                    raise invalid_parameter_error(f"DisplayName: must have at most {DISPLAY_NAME_MAX} characters")
                 changes["display_name"] = value
             elif name == "FifoTopic":
-                if _flag(name, value) != self.is_fifo:
-                    raise bad(
+                if _parse_flag(name, value) != self.is_fifo:
+                    raise invalid_parameter_error(
                         f"FifoTopic: must be true if and only if the name ends with {FIFO_SUFFIX}, and cannot change"
                     )
             elif name == "ContentBasedDeduplication":
-                changes["deduplicates_by_content"] = _flag(name, value)
+                changes["deduplicates_by_content"] = _parse_flag(name, value)
             elif name == "FifoThroughputScope":
                 if value not in ("Topic", "MessageGroup"):
-                    raise bad("FifoThroughputScope: must be Topic or MessageGroup")
+                    raise invalid_parameter_error("FifoThroughputScope: must be Topic or MessageGroup")
                 changes["deduplicates_in_group"] = value != "Topic"
             elif name == "MaximumMessageSize":
                 changes["message_bytes"] = _message_bytes(value)
@@ -131,7 +131,7 @@ class TopicLabel(_Stored):
                 _require_empty(name, value)
         label = self.model_copy(update=changes)
         if not label.is_fifo and (label.deduplicates_by_content or label.deduplicates_in_group):
-            raise bad("Attributes: deduplication attributes are valid only for FIFO topics")
+            raise invalid_parameter_error("Attributes: deduplication attributes are valid only for FIFO topics")
         return label
 
     def with_tags(self, tags: Mapping[str, str]) -> TopicLabel:
@@ -139,7 +139,9 @@ class TopicLabel(_Stored):
         if len(tags) > TAGS_MAX:
             raise SqsError("TagLimitExceeded", f"A topic can have at most {TAGS_MAX} tags.")
         if any(not 1 <= len(key) <= TAG_KEY_MAX or len(value) > TAG_VALUE_MAX for key, value in tags.items()):
-            raise bad(f"Tags: a key must have 1 to {TAG_KEY_MAX} characters, and a value at most {TAG_VALUE_MAX}")
+            raise invalid_parameter_error(
+                f"Tags: a key must have 1 to {TAG_KEY_MAX} characters, and a value at most {TAG_VALUE_MAX}"
+            )
         return self.model_copy(update={"tags": dict(tags)})
 
 
@@ -147,18 +149,20 @@ def _message_bytes(value: str) -> int:
     if value in ("", "0"):
         return 0
     if not re.fullmatch("[0-9]{4,7}", value) or not MESSAGE_BYTES_MIN <= int(value) <= MESSAGE_BYTES_MAX:
-        raise bad(f"MaximumMessageSize: must be a number from {MESSAGE_BYTES_MIN} to {MESSAGE_BYTES_MAX}")
+        raise invalid_parameter_error(
+            f"MaximumMessageSize: must be a number from {MESSAGE_BYTES_MIN} to {MESSAGE_BYTES_MAX}"
+        )
     return int(value)
 
 
 def _checked_text(name: str, value: str) -> str:
     if name in _CHOICES:
         if value not in _CHOICES[name]:
-            raise bad(f"{name}: must be {' or '.join(_CHOICES[name])}")
+            raise invalid_parameter_error(f"{name}: must be {' or '.join(_CHOICES[name])}")
     elif (policy := json_object(value)) is None:
-        raise bad("Policy: must be a JSON object")
+        raise invalid_parameter_error("Policy: must be a JSON object")
     elif not only_allows(policy):
-        raise bad(f"Policy: {CANNOT_DENY}")
+        raise invalid_parameter_error(f"Policy: {CANNOT_DENY}")
     return value
 
 
@@ -192,7 +196,9 @@ def topic_label(label: str) -> TopicLabel:
 def check_name(name: str) -> None:
     """Raise SqsError unless `name` is a valid topic name."""
     if not _NAME.fullmatch(name):
-        raise bad(f"Name: must have 1 to 249 letters, digits, '_' or '-', and end with {FIFO_SUFFIX} for a FIFO topic")
+        raise invalid_parameter_error(
+            f"Name: must have 1 to 249 letters, digits, '_' or '-', and end with {FIFO_SUFFIX} for a FIFO topic"
+        )
 
 
 def is_topic(exchange: ExchangeRecord) -> bool:
@@ -202,7 +208,7 @@ def is_topic(exchange: ExchangeRecord) -> bool:
 # -- subscriptions -----------------------------------------------------------------------------------------------------
 
 
-class SubscriptionLabel(_Stored):
+class SubscriptionLabel(_StoredLabel):
     """The attributes of an SNS subscription."""
 
     is_raw: bool = False
@@ -217,25 +223,25 @@ class SubscriptionLabel(_Stored):
         filtering = {"FilterPolicy": self.policy, "FilterPolicyScope": self.scope} if self.policy else {}
         return {"RawMessageDelivery": str(self.is_raw).lower(), **filtering}
 
-    def changed(self, attributes: Mapping[str, str]) -> SubscriptionLabel:
+    def with_attributes(self, attributes: Mapping[str, str]) -> SubscriptionLabel:
         """Return a copy with these attributes. Raise SqsError if one is invalid."""
         is_raw = self.is_raw
         policy = self.policy
         scope = str(self.scope)
         for name, value in attributes.items():
             if name == "RawMessageDelivery":
-                is_raw = _flag(name, value)
+                is_raw = _parse_flag(name, value)
             elif name == "FilterPolicy":
                 policy = value
             elif name == "FilterPolicyScope":
                 if (scope := value) not in (ATTRIBUTES, BODY):
-                    raise bad(f"FilterPolicyScope: must be {ATTRIBUTES} or {BODY}")
+                    raise invalid_parameter_error(f"FilterPolicyScope: must be {ATTRIBUTES} or {BODY}")
             else:
                 _require_empty(name, value)
         try:
-            policy = "" if compiled(policy, may_nest=scope == BODY) is None else policy
+            policy = "" if compile_policy(policy, may_nest=scope == BODY) is None else policy
         except BadPolicy as error:
-            raise bad(f"FilterPolicy: {error}") from None
+            raise invalid_parameter_error(f"FilterPolicy: {error}") from None
         return self.model_copy(update={"is_raw": is_raw, "policy": policy, "scope": scope})
 
 
@@ -253,7 +259,7 @@ def subscription_label(label: str) -> tuple[SubscriptionLabel, Policy | None]:
         return RAW, None
     try:
         parsed = SubscriptionLabel.model_validate_json(label[len(SNS) :])
-        return parsed, compiled(parsed.policy, may_nest=parsed.scope == BODY)
+        return parsed, compile_policy(parsed.policy, may_nest=parsed.scope == BODY)
     except ValueError:
         raise SqsError(
             "InvalidState", "The stored attributes of a subscription cannot be parsed. Delete it with Unsubscribe."
@@ -282,5 +288,7 @@ def names_in(arn: str, parameter: str, count: int = 1) -> list[str]:
     """
     parts = arn.split(":", 7)
     if len(parts) != 5 + count or (parts[0], parts[2]) != ("arn", "sns") or not all(parts[5:]):
-        raise bad(f"{parameter}: {shown(arn)} is not the ARN of a {'topic' if count == 1 else 'subscription'}")
+        raise invalid_parameter_error(
+            f"{parameter}: {format_value(arn)} is not the ARN of a {'topic' if count == 1 else 'subscription'}"
+        )
     return parts[5:]

@@ -48,7 +48,7 @@ class _Leaf:
     if_present: bool
     if_absent: bool
 
-    def fits(self, values: Sequence[Any]) -> bool:
+    def matches(self, values: Sequence[Any]) -> bool:
         plain = [value for value in values if not isinstance(value, dict)]
         if not plain:
             return self.if_absent
@@ -73,15 +73,15 @@ class Policy:
 
     def accepts(self, document: Any) -> bool:
         """Return whether a message's parsed body or attributes are a non-empty object that matches this policy."""
-        return isinstance(document, dict) and bool(document) and self.fits([document])
+        return isinstance(document, dict) and bool(document) and self.matches([document])
 
-    def fits(self, values: Sequence[Any]) -> bool:
-        return any(map(self._fits_object, [value for value in values if isinstance(value, dict)] or [{}]))
+    def matches(self, values: Sequence[Any]) -> bool:
+        return any(map(self._matches_object, [value for value in values if isinstance(value, dict)] or [{}]))
 
-    def _fits_object(self, document: Mapping[str, Any]) -> bool:
-        if not all(below.fits(_values_at(document, key)) for key, below in self.keys):
+    def _matches_object(self, document: Mapping[str, Any]) -> bool:
+        if not all(below.matches(_values_at(document, key)) for key, below in self.keys):
             return False
-        return not self.branches or any(branch._fits_object(document) for branch in self.branches)
+        return not self.branches or any(branch._matches_object(document) for branch in self.branches)
 
 
 def _values_at(document: Mapping[str, Any], key: str) -> list[Any]:
@@ -92,13 +92,13 @@ def _values_at(document: Mapping[str, Any], key: str) -> list[Any]:
     dotted = {name[len(prefix) :]: value for name, value in document.items() if name.startswith(prefix)}
     value = document.get(key, [])
     if not dotted:
-        return _flat(value)
+        return _flatten(value)
     if isinstance(value, dict):
         return [value | {name: [conditions, value.get(name, [])] for name, conditions in dotted.items()}]
-    return [*_flat(value), dotted]
+    return [*_flatten(value), dotted]
 
 
-def _flat(value: Any) -> list[Any]:
+def _flatten(value: Any) -> list[Any]:
     """Flatten nested lists. Any other value becomes a list of one."""
     items = []
     waiting = [value]
@@ -110,7 +110,7 @@ def _flat(value: Any) -> list[Any]:
     return items
 
 
-def of_attributes(attributes: Mapping[str, Mapping[str, str]]) -> dict[str, Any]:
+def attributes_document(attributes: Mapping[str, Mapping[str, str]]) -> dict[str, Any]:
     """Convert validated message attributes to the document that filters match. Binary attributes are omitted."""
     document: dict[str, Any] = {}
     for name, attribute in attributes.items():
@@ -119,12 +119,12 @@ def of_attributes(attributes: Mapping[str, Mapping[str, str]]) -> dict[str, Any]
         if kind.startswith("Number"):
             document[name] = float(text)
         elif kind.startswith("String"):
-            listed = of_body(text) if kind == "String.Array" else None
+            listed = body_document(text) if kind == "String.Array" else None
             document[name] = text if listed is None else listed
     return document
 
 
-def of_body(text: str) -> Any:
+def body_document(text: str) -> Any:
     """Parse a body as JSON, or return None if it is not JSON."""
     try:
         return json.loads(text)
@@ -135,23 +135,23 @@ def of_body(text: str) -> Any:
 # -- reading a policy --------------------------------------------------------------------------------------------------
 
 
-def compiled(text: str, *, may_nest: bool) -> Policy | None:
+def compile_policy(text: str, *, may_nest: bool) -> Policy | None:
     """Compile a policy, or raise BadPolicy.
 
     An empty policy accepts everything, and gives None. `may_nest` is true for policies on the body.
     """
-    document = of_body(text) if text else {}
+    document = body_document(text) if text else {}
     if not isinstance(document, dict):
         raise BadPolicy("the filter policy must be a JSON object")
     if not document:
         return None
-    policy = _policy(document, 1, DEPTH_MAX, may_nest)
+    policy = _compile_object(document, 1, DEPTH_MAX, may_nest)
     if policy.leaves > KEYS_MAX:
         raise BadPolicy(f"the filter policy has {policy.leaves} keys, but at most {KEYS_MAX} are allowed")
     return policy
 
 
-def _policy(document: Any, level: int, depth_left: int, may_nest: bool) -> Policy:
+def _compile_object(document: Any, level: int, depth_left: int, may_nest: bool) -> Policy:
     """Compile one JSON object of a filter policy, including the objects nested in it.
 
     `level` is the depth of its keys in a message, from 1, and `depth_left` limits further nesting.
@@ -168,17 +168,17 @@ def _policy(document: Any, level: int, depth_left: int, may_nest: bool) -> Polic
         if key == OR and isinstance(value, list):
             if len(value) < 2:
                 raise BadPolicy(f"{OR} must list at least two objects")
-            branches = tuple(_policy(branch, level, depth_left - 1, may_nest) for branch in value)
+            branches = tuple(_compile_object(branch, level, depth_left - 1, may_nest) for branch in value)
             combinations *= sum(branch.combinations for branch in branches)
             leaves += max(branch.leaves for branch in branches)
         elif isinstance(value, dict):
             if not may_nest:
                 raise BadPolicy("only a policy whose scope is MessageBody may be nested")
-            keys.append(_path(key, below := _policy(value, level + 1, depth_left - 1, may_nest)))
+            keys.append(_nest_dotted_key(key, below := _compile_object(value, level + 1, depth_left - 1, may_nest)))
             combinations *= below.combinations
             leaves += below.leaves
         else:
-            keys.append(_path(key, _leaf(key, value)))
+            keys.append(_nest_dotted_key(key, _compile_leaf(key, value)))
             combinations *= len(value) * level
             leaves += 1
         if combinations > COMBINATIONS_MAX:
@@ -186,7 +186,7 @@ def _policy(document: Any, level: int, depth_left: int, may_nest: bool) -> Polic
     return Policy(tuple(keys), branches, combinations, leaves)
 
 
-def _path(key: str, below: _Leaf | Policy) -> tuple[str, _Leaf | Policy]:
+def _nest_dotted_key(key: str, below: _Leaf | Policy) -> tuple[str, _Leaf | Policy]:
     """Turn a key with dots into nested policies. Dots beyond `DEPTH_MAX` levels stay part of the last key."""
     height = below.height if isinstance(below, Policy) else 0
     first, *rest = key.split(".", max(0, DEPTH_MAX - height))
@@ -195,7 +195,7 @@ def _path(key: str, below: _Leaf | Policy) -> tuple[str, _Leaf | Policy]:
     return first, below
 
 
-def _leaf(key: str, conditions: Any) -> _Leaf:
+def _compile_leaf(key: str, conditions: Any) -> _Leaf:
     if not isinstance(conditions, list) or not conditions:
         raise BadPolicy(f"the value of {key[:100]!r} must be a non-empty list of conditions or an object")
     tests = []
@@ -224,21 +224,21 @@ def _operator(condition: Mapping[str, Any], names: Sequence[str]) -> tuple[str, 
 
 def _comparable(value: Any) -> tuple[type, Any]:
     """Return a key that is equal for matching values: 1 matches 1.0, but neither "1" nor true."""
-    return (float, _rounded(value)) if _is_number(value) else (type(value), value)
+    return (float, _round_number(value)) if _is_number(value) else (type(value), value)
 
 
 def _is_number(value: Any) -> bool:
     return isinstance(value, int | float) and not isinstance(value, bool)
 
 
-def _rounded(number: float) -> float:
+def _round_number(number: float) -> float:
     return round(number, DIGITS)
 
 
 def _number(given: Any) -> float:
     if not _is_number(given) or not -NUMBER_MAX <= given <= NUMBER_MAX:
         raise BadPolicy(f"a numeric operand must be from -{NUMBER_MAX} to {NUMBER_MAX}, not {str(given)[:100]!r}")
-    return _rounded(given)
+    return _round_number(given)
 
 
 def _text(given: Any) -> str:
@@ -313,7 +313,7 @@ def _numeric(given: Any) -> Test:
     bounds = [(_COMPARISONS[sign], _number(bound)) for sign, bound in zip(given[::2], given[1::2], strict=True)]
     if is_range and bounds[0][1] >= bounds[1][1]:
         raise BadPolicy("the lower bound of a numeric range must be less than its upper bound")
-    return lambda value: _is_number(value) and all(compare(_rounded(value), bound) for compare, bound in bounds)
+    return lambda value: _is_number(value) and all(compare(_round_number(value), bound) for compare, bound in bounds)
 
 
 def _cidr(given: Any) -> Test:

@@ -13,7 +13,7 @@ from typing import Any
 from raftmq.protocols.sqs import record_mapping, request_parameters
 from raftmq.protocols.sqs.request_parameters import Json
 from raftmq.protocols.sqs.sns import filters
-from raftmq.protocols.sqs.sns.exchange_mapping import TopicLabel, bad
+from raftmq.protocols.sqs.sns.exchange_mapping import TopicLabel, invalid_parameter_error
 
 ATTRIBUTES_MAX = 100
 """SNS limits attributes only for raw delivery, to 10. This limit keeps a copy within the headers of a record."""
@@ -54,11 +54,11 @@ class Message:
     @cached_property
     def by_attributes(self) -> Any:
         """The message's attributes as a document for filter policies. `by_body` is the equivalent for its body."""
-        return filters.of_attributes(self.attributes)
+        return filters.attributes_document(self.attributes)
 
     @cached_property
     def by_body(self) -> Any:
-        return filters.of_body(self.text)
+        return filters.body_document(self.text)
 
     def envelope(self, topic_arn: str, unsubscribe_url: str, *, placeholder_signature: bool = False) -> str:
         """Return the JSON notification that a queue receives when raw message delivery is off.
@@ -84,27 +84,29 @@ class Message:
         return json.dumps({name: value for name, value in notification.items() if value}, ensure_ascii=False)
 
 
-def message_of(params: Json, topic: TopicLabel, message_id: str, time_ns: int) -> Message:
+def parse_message(params: Json, topic: TopicLabel, message_id: str, time_ns: int) -> Message:
     """Validate the message of Publish or of a batch entry, and raise SqsError if it is invalid."""
     given = request_parameters.text(params, "Message")
     subject = request_parameters.text(params, "Subject")
     if not given:
-        raise bad("Empty message")
+        raise invalid_parameter_error("Empty message")
     if len(subject) > SUBJECT_MAX or any(character < " " for character in subject):
-        raise bad(f"Subject: must be a single line of at most {SUBJECT_MAX} characters")
+        raise invalid_parameter_error(f"Subject: must be a single line of at most {SUBJECT_MAX} characters")
     attributes = record_mapping.attributes_of(params, ATTRIBUTES_MAX)
     if (size := len(given.encode()) + record_mapping.size_of(attributes)) > topic.bytes_max:
-        raise bad("Message too long")
+        raise invalid_parameter_error("Message too long")
     group, deduplication_id = (_token(params, name) for name in ("MessageGroupId", "MessageDeduplicationId"))
     if not topic.is_fifo and deduplication_id:
-        raise bad("MessageDeduplicationId: is valid only for FIFO topics")
+        raise invalid_parameter_error("MessageDeduplicationId: is valid only for FIFO topics")
     if topic.is_fifo and not group:
-        raise bad("The MessageGroupId parameter is required for FIFO topics")
+        raise invalid_parameter_error("The MessageGroupId parameter is required for FIFO topics")
     if topic.is_fifo and not deduplication_id:
         if not topic.deduplicates_by_content:
-            raise bad("MessageDeduplicationId: is required unless the FIFO topic has ContentBasedDeduplication enabled")
+            raise invalid_parameter_error(
+                "MessageDeduplicationId: is required unless the FIFO topic has ContentBasedDeduplication enabled"
+            )
         deduplication_id = sha256(given.encode()).hexdigest()
-    text = _for_queues(given, request_parameters.text(params, "MessageStructure"))
+    text = _text_for_queues(given, request_parameters.text(params, "MessageStructure"))
     return Message(
         message_id, text, subject, record_mapping.attributes_as_json(attributes), group, deduplication_id, size, time_ns
     )
@@ -112,18 +114,22 @@ def message_of(params: Json, topic: TopicLabel, message_id: str, time_ns: int) -
 
 def _token(params: Json, name: str) -> str:
     if not _TOKEN.fullmatch(value := request_parameters.text(params, name)):
-        raise bad(f"{name}: must have 1 to 128 letters, digits or punctuation marks")
+        raise invalid_parameter_error(f"{name}: must have 1 to 128 letters, digits or punctuation marks")
     return value
 
 
-def _for_queues(given: str, structure: str) -> str:
+def _text_for_queues(given: str, structure: str) -> str:
     """Return the message text to deliver to SQS queues. With a MessageStructure, `given` holds one message per
     protocol."""
     if not structure:
         return given
     if structure != "json":
-        raise bad("MessageStructure: must be 'json' or omitted")
+        raise invalid_parameter_error("MessageStructure: must be 'json' or omitted")
     by_protocol = request_parameters.json_object(given) or {}
     if not isinstance(by_protocol.get("default"), str):
-        raise bad("MessageStructure: the message must be a JSON object with a string under the key 'default'")
-    return request_parameters.required(by_protocol, "sqs" if isinstance(by_protocol.get("sqs"), str) else "default")
+        raise invalid_parameter_error(
+            "MessageStructure: the message must be a JSON object with a string under the key 'default'"
+        )
+    return request_parameters.required_text(
+        by_protocol, "sqs" if isinstance(by_protocol.get("sqs"), str) else "default"
+    )

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 
 from raftmq import errors
 from raftmq.errors import RaftmqError
-from raftmq.protocols.sqs.errors import SqsError, shown, to_sqs_error
+from raftmq.protocols.sqs.errors import SqsError, format_value, to_sqs_error
 from raftmq.protocols.sqs.operations import Operation
 from raftmq.protocols.sqs.sns import publish as publishing
 from raftmq.protocols.sqs.sns import subscriptions, topics
@@ -40,9 +40,9 @@ _NAMES = {
 """The SNS error name and HTTP status for each SQS error name."""
 
 
-def not_offered(action: str) -> SqsError:
+def unsupported_action_error(action: str) -> SqsError:
     return SqsError(
-        "InvalidAction", f"{shown(action)} is not supported. raftmq's SNS has only topics and SQS subscriptions."
+        "InvalidAction", f"{format_value(action)} is not supported. raftmq's SNS has only topics and SQS subscriptions."
     )
 
 

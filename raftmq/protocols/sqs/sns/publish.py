@@ -32,9 +32,15 @@ from raftmq.protocols.sqs import record_mapping, request_parameters, send_messag
 from raftmq.protocols.sqs.attributes import GROUP, Queue, queue_in
 from raftmq.protocols.sqs.errors import SqsError, to_sqs_error
 from raftmq.protocols.sqs.request_parameters import Json
-from raftmq.protocols.sqs.session import Session
-from raftmq.protocols.sqs.sns.exchange_mapping import BODY, bad, subscription_label, topic_arn, topic_label
-from raftmq.protocols.sqs.sns.messages import ATTRIBUTES_MAX, Message, message_of
+from raftmq.protocols.sqs.session import SqsSession
+from raftmq.protocols.sqs.sns.exchange_mapping import (
+    BODY,
+    invalid_parameter_error,
+    subscription_label,
+    topic_arn,
+    topic_label,
+)
+from raftmq.protocols.sqs.sns.messages import ATTRIBUTES_MAX, Message, parse_message
 from raftmq.protocols.sqs.sns.subscriptions import subscription_arn
 from raftmq.protocols.sqs.sns.topics import name_at, topic_named
 from raftmq.protocols.sqs.stored_attributes import Label
@@ -61,16 +67,16 @@ class Delivery:
     is_raw: bool
 
 
-async def publish(session: Session, params: Json) -> Json:
+async def publish(session: SqsSession, params: Json) -> Json:
     if request_parameters.text(params, "PhoneNumber"):
-        raise bad("PhoneNumber: SMS is not supported")
+        raise invalid_parameter_error("PhoneNumber: SMS is not supported")
     topic = await _topic(session, name_at(params, "TargetArn" if "TargetArn" in params else "TopicArn"))
     message = _message(session, topic, params)
     await _send(session, topic, [message])
     return message.result
 
 
-async def publish_batch(session: Session, params: Json) -> Json:
+async def publish_batch(session: SqsSession, params: Json) -> Json:
     topic = await _topic(session, name_at(params))
     entries = request_parameters.entries(params, "PublishBatch")
     outcomes: list[Json | SqsError] = []
@@ -89,7 +95,7 @@ async def publish_batch(session: Session, params: Json) -> Json:
     return request_parameters.results(entries, outcomes)
 
 
-async def _topic(session: Session, name: str) -> ExchangeRecord:
+async def _topic(session: SqsSession, name: str) -> ExchangeRecord:
     """Check that the client may publish to the SNS topic `name`, and return the exchange that implements it.
 
     If it has no subscriptions, first catch up with the controller, in case one was just added.
@@ -99,22 +105,22 @@ async def _topic(session: Session, name: str) -> ExchangeRecord:
     return topic if topic.bindings else await topic_named(session, name)
 
 
-def _message(session: Session, topic: ExchangeRecord, params: Json) -> Message:
-    message = message_of(params, topic_label(topic.label), record_mapping.new_id(), time.time_ns())
+def _message(session: SqsSession, topic: ExchangeRecord, params: Json) -> Message:
+    message = parse_message(params, topic_label(topic.label), record_mapping.new_id(), time.time_ns())
     if session.invocation_id:
         parts = [session.caller.name, session.invocation_id, topic.name, str(params.get("Id", "")), message.text]
         message.id = record_mapping.as_uuid(sha256("\n".join(parts).encode(errors="replace")).hexdigest()[:32])
     return message
 
 
-async def _send(session: Session, topic: ExchangeRecord, messages: Sequence[Message]) -> None:
+async def _send(session: SqsSession, topic: ExchangeRecord, messages: Sequence[Message]) -> None:
     context = session.context
     size = sum(message.size for message in messages)
     if context.calls.quotas.active:
-        await context.calls.quotas.until_admitted(session.quota_principal, rpc_methods.PUBLISH, size)
+        await context.calls.quotas.wait_and_charge(session.quota_principal, rpc_methods.PUBLISH, size)
     image = context.cluster.image
     routes = [context.view.routing.route(image.exchanges, topic.name, "", _headers(message)) for message in messages]
-    ways = [(message, _ways(route)) for message, (route, _) in zip(messages, routes, strict=True)]
+    ways = [(message, _bindings_by_queue(route)) for message, (route, _) in zip(messages, routes, strict=True)]
     transient = [(message, queues) for message, (_, queues) in zip(messages, routes, strict=True) if queues]
     is_light = sum(message.size * len(message_ways) for message, message_ways in ways) <= FILTERED_AT_ONCE
     chosen = deliveries(ways) if is_light else await asyncio.to_thread(deliveries, ways)
@@ -176,7 +182,7 @@ def _headers(message: Message) -> Headers:
     ]
 
 
-def _ways(route: Route) -> Ways:
+def _bindings_by_queue(route: Route) -> Ways:
     ways: Ways = {}
     for step in route.steps:
         for binding in step.bindings:
@@ -201,7 +207,7 @@ def deliveries(ways: Sequence[tuple[Message, Ways]]) -> dict[str, dict[str, Deli
 
 
 async def _deliver(
-    session: Session, topic: ExchangeRecord, queue: Queue, queue_deliveries: Collection[Delivery], deduplicates: bool
+    session: SqsSession, topic: ExchangeRecord, queue: Queue, queue_deliveries: Collection[Delivery], deduplicates: bool
 ) -> SqsError | None:
     """Append messages to one subscribed queue. With `deduplicates`, the queue drops those whose MessageId it has seen.
 
@@ -213,7 +219,7 @@ async def _deliver(
         for copy, delivery in zip(copies, queue_deliveries, strict=True):
             copy.deduplication_id = copy.deduplication_id or f"sns {delivery.message.id}"
     try:
-        await send_message.append(session.elevated(privileged_calls.SNS_DELIVERY), queue, copies)
+        await send_message.append(session.with_node_permissions(privileged_calls.SNS_DELIVERY), queue, copies)
     except UnknownTopic:
         return None
     except RaftmqError as error:
@@ -224,7 +230,7 @@ async def _deliver(
     return None
 
 
-def _copy(session: Session, topic: ExchangeRecord, queue: Queue, delivery: Delivery) -> send_message.OutgoingMessage:
+def _copy(session: SqsSession, topic: ExchangeRecord, queue: Queue, delivery: Delivery) -> send_message.OutgoingMessage:
     message = delivery.message
     params: Json = {"MessageBody": message.text, "MessageAttributes": message.attributes}
     if not delivery.is_raw:
@@ -239,7 +245,7 @@ def _copy(session: Session, topic: ExchangeRecord, queue: Queue, delivery: Deliv
             "MessageGroupId": message.group or "sns",
             "MessageDeduplicationId": message.deduplication_id or message.id,
         }
-    copy = send_message.outgoing(session, queue, params, ATTRIBUTES_MAX)
+    copy = send_message.parse_outgoing_message(session, queue, params, ATTRIBUTES_MAX)
     if message.deduplication_id:
         # A topic has no storage, so each queue remembers the topic's ids, separately from those of other senders.
         group = message.group if topic_label(topic.label).deduplicates_in_group else ""

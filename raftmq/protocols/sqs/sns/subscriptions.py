@@ -16,27 +16,27 @@ from raftmq.errors import NotReady, UnknownBinding, UnknownExchange, UnknownTopi
 from raftmq.node.broker.exchanges import wire_binding
 from raftmq.protocols.sqs import request_parameters
 from raftmq.protocols.sqs.attributes import ACCOUNT, name_in_arn, queue_in
-from raftmq.protocols.sqs.errors import shown
+from raftmq.protocols.sqs.errors import format_value
 from raftmq.protocols.sqs.request_parameters import Json
-from raftmq.protocols.sqs.session import Session
+from raftmq.protocols.sqs.session import SqsSession
 from raftmq.protocols.sqs.sns.exchange_mapping import (
     SubscriptionLabel,
-    bad,
+    invalid_parameter_error,
     names_in,
     subscription_id,
     subscription_label,
     topic_arn,
     topic_label,
 )
-from raftmq.protocols.sqs.sns.topics import all_topics, name_at, page, subscribed, topic_named
+from raftmq.protocols.sqs.sns.topics import all_topics, name_at, page, subscribed_queues, topic_named
 from raftmq.v1 import exchanges_pb2
 
 
-def subscription_arn(session: Session, topic: str, queue_id: int) -> str:
+def subscription_arn(session: SqsSession, topic: str, queue_id: int) -> str:
     return f"{topic_arn(session.region, topic)}:{subscription_id(topic, queue_id)}"
 
 
-def _describe(session: Session, topic: str, queue: str) -> Json:
+def _describe(session: SqsSession, topic: str, queue: str) -> Json:
     return {
         "SubscriptionArn": subscription_arn(session, topic, session.context.cluster.image.topics[queue].topic_id),
         "Owner": ACCOUNT,
@@ -46,13 +46,13 @@ def _describe(session: Session, topic: str, queue: str) -> Json:
     }
 
 
-async def _bindings(session: Session, params: Json) -> tuple[str, list[Binding]]:
+async def _bindings(session: SqsSession, params: Json) -> tuple[str, list[Binding]]:
     """Return the SNS topic name and the exchange bindings that implement the subscription in the request's
     `SubscriptionArn`.
 
     Raise UnknownBinding if it has none.
     """
-    name, wanted_id = names_in(request_parameters.required(params, "SubscriptionArn"), "SubscriptionArn", 2)
+    name, wanted_id = names_in(request_parameters.required_text(params, "SubscriptionArn"), "SubscriptionArn", 2)
     with suppress(UnknownExchange):
         topic = await topic_named(session, name)
         queues = session.context.cluster.image.topics
@@ -66,47 +66,49 @@ async def _bindings(session: Session, params: Json) -> tuple[str, list[Binding]]
     raise UnknownBinding("there is no such subscription")
 
 
-async def subscribe(session: Session, params: Json) -> Json:
+async def subscribe(session: SqsSession, params: Json) -> Json:
     """Subscribe an SQS queue to a topic. The subscription takes effect without a confirmation step.
 
     An existing subscription needs only the permission to describe the topic.
     """
     name = name_at(params)
     given = request_parameters.text_mapping(params, "Attributes")
-    if (protocol := request_parameters.required(params, "Protocol")) != "sqs":
-        raise bad(f"Protocol: {shown(protocol)} is not supported; use sqs")
+    if (protocol := request_parameters.required_text(params, "Protocol")) != "sqs":
+        raise invalid_parameter_error(f"Protocol: {format_value(protocol)} is not supported; use sqs")
     topic = await topic_named(session, name)
     if not (queue := name_in_arn(request_parameters.text(params, "Endpoint"))):
-        raise bad("SQS endpoint ARN")
+        raise invalid_parameter_error("SQS endpoint ARN")
     new_binding = None
-    if _counting(topic, queue) is None:
-        await _bind(session, topic, new_binding := Binding(topic=queue, label=SubscriptionLabel().changed(given).label))
+    if _binding_for_queue(topic, queue) is None:
+        await _bind(
+            session, topic, new_binding := Binding(topic=queue, label=SubscriptionLabel().with_attributes(given).label)
+        )
         topic = await topic_named(session, name)
-    if (present := _counting(topic, queue)) is None:
+    if (present := _binding_for_queue(topic, queue)) is None:
         raise NotReady("the new subscription was already removed, or has not yet reached this node")
     result = {"SubscriptionArn": _describe(session, name, queue)["SubscriptionArn"]}
     if new_binding is not None and new_binding != present:  # another request came first
         await _unbind(session, name, [new_binding])
-    if (label := subscription_label(present.label)[0]).changed(given) != label:
-        raise bad("Attributes: Subscription already exists with different attributes")
+    if (label := subscription_label(present.label)[0]).with_attributes(given) != label:
+        raise invalid_parameter_error("Attributes: Subscription already exists with different attributes")
     return result
 
 
-def _counting(topic: ExchangeRecord, queue: str) -> Binding | None:
+def _binding_for_queue(topic: ExchangeRecord, queue: str) -> Binding | None:
     return next((binding for binding in topic.bindings if binding.topic == queue), None)
 
 
-async def _bind(session: Session, topic: ExchangeRecord, binding: Binding) -> None:
+async def _bind(session: SqsSession, topic: ExchangeRecord, binding: Binding) -> None:
     request = exchanges_pb2.BindRequest(exchange=topic.name, binding=wire_binding(binding), brief=True)
     session.authorize(rpc_methods.BIND, request)
     if (queue := queue_in(session.context.cluster.image, binding.topic)) is None:
         raise UnknownTopic("there is no such queue")
     if queue.is_fifo and not topic_label(topic.label).is_fifo:
-        raise bad("Endpoint: a FIFO queue cannot be subscribed to a standard topic")
+        raise invalid_parameter_error("Endpoint: a FIFO queue cannot be subscribed to a standard topic")
     await session.call(rpc_methods.BIND, request, retry=True)
 
 
-async def unsubscribe(session: Session, params: Json) -> Json:
+async def unsubscribe(session: SqsSession, params: Json) -> Json:
     """Remove a subscription. Removing a missing one succeeds."""
     with suppress(UnknownBinding):
         name, bindings = await _bindings(session, params)
@@ -115,29 +117,31 @@ async def unsubscribe(session: Session, params: Json) -> Json:
     return {}
 
 
-async def _unbind(session: Session, topic: str, bindings: list[Binding]) -> None:
+async def _unbind(session: SqsSession, topic: str, bindings: list[Binding]) -> None:
     for binding in reversed(bindings):  # the effective binding is removed last
         request = exchanges_pb2.UnbindRequest(exchange=topic, binding=wire_binding(binding), brief=True)
         with suppress(UnknownBinding):
             await session.call(rpc_methods.UNBIND, request, retry=True)
 
 
-async def get_subscription_attributes(session: Session, params: Json) -> Json:
+async def get_subscription_attributes(session: SqsSession, params: Json) -> Json:
     name, (binding, *_) = await _bindings(session, params)
     confirmed = {"PendingConfirmation": "false", "ConfirmationWasAuthenticated": "true"}
     attributes = subscription_label(binding.label)[0].attributes()
     return {"Attributes": _describe(session, name, binding.topic) | confirmed | attributes}
 
 
-async def set_subscription_attributes(session: Session, params: Json) -> Json:
+async def set_subscription_attributes(session: SqsSession, params: Json) -> Json:
     """Set an attribute. After a concurrent update, the change is applied again to the new state."""
-    given = {request_parameters.required(params, "AttributeName"): request_parameters.text(params, "AttributeValue")}
+    given = {
+        request_parameters.required_text(params, "AttributeName"): request_parameters.text(params, "AttributeValue")
+    }
     refused = None
     while True:
         name, (binding, *others) = await _bindings(session, params)
         if binding == refused:
             raise NotReady("this node has not yet received the subscription's latest change from the controller")
-        label = subscription_label(binding.label)[0].changed(given).label
+        label = subscription_label(binding.label)[0].with_attributes(given).label
         request = exchanges_pb2.BindRequest(
             exchange=name,
             binding=wire_binding(replace(binding, label=label)),
@@ -155,14 +159,14 @@ async def set_subscription_attributes(session: Session, params: Json) -> Json:
             return {}
 
 
-def _listed(session: Session, params: Json, topics: list[ExchangeRecord]) -> Json:
-    names = (f"{topic.name} {queue}" for topic in topics for queue in subscribed(session, topic))
+def _subscriptions_page(session: SqsSession, params: Json, topics: list[ExchangeRecord]) -> Json:
+    names = (f"{topic.name} {queue}" for topic in topics for queue in subscribed_queues(session, topic))
     return page(params, "Subscriptions", names, lambda name: _describe(session, *name.split()))
 
 
-async def list_subscriptions(session: Session, params: Json) -> Json:
-    return _listed(session, params, await all_topics(session))
+async def list_subscriptions(session: SqsSession, params: Json) -> Json:
+    return _subscriptions_page(session, params, await all_topics(session))
 
 
-async def list_subscriptions_by_topic(session: Session, params: Json) -> Json:
-    return _listed(session, params, [await topic_named(session, name_at(params))])
+async def list_subscriptions_by_topic(session: SqsSession, params: Json) -> Json:
+    return _subscriptions_page(session, params, [await topic_named(session, name_at(params))])

@@ -14,15 +14,22 @@ from raftmq.errors import AlreadyExists, NotReady, PreconditionFailed, UnknownEx
 from raftmq.protocols.sqs import request_parameters
 from raftmq.protocols.sqs.attributes import ACCOUNT, FIFO_SUFFIX, queue_in
 from raftmq.protocols.sqs.request_parameters import Json
-from raftmq.protocols.sqs.session import Session
+from raftmq.protocols.sqs.session import SqsSession
 from raftmq.protocols.sqs.sns import exchange_mapping
-from raftmq.protocols.sqs.sns.exchange_mapping import TopicLabel, bad, is_topic, names_in, topic_arn, topic_label
+from raftmq.protocols.sqs.sns.exchange_mapping import (
+    TopicLabel,
+    invalid_parameter_error,
+    is_topic,
+    names_in,
+    topic_arn,
+    topic_label,
+)
 from raftmq.v1 import exchanges_pb2
 
 PAGE = 100
 
 
-async def topic_named(session: Session, name: str, *, fresh: bool = True) -> ExchangeRecord:
+async def topic_named(session: SqsSession, name: str, *, fresh: bool = True) -> ExchangeRecord:
     """Return the exchange that implements the SNS topic `name`.
 
     With `fresh`, it reflects all acknowledged changes. Raise UnknownExchange if it is missing or the caller may not
@@ -41,16 +48,16 @@ async def topic_named(session: Session, name: str, *, fresh: bool = True) -> Exc
 
 
 def name_at(params: Json, parameter: str = "TopicArn") -> str:
-    return names_in(request_parameters.required(params, parameter), parameter)[0]
+    return names_in(request_parameters.required_text(params, parameter), parameter)[0]
 
 
-async def all_topics(session: Session) -> list[ExchangeRecord]:
+async def all_topics(session: SqsSession) -> list[ExchangeRecord]:
     """Return the topics that the caller may describe."""
     session.authorize(rpc_methods.LIST_EXCHANGES, exchanges_pb2.ListExchangesRequest())
     await session.catch_up()
     if not session.context.cluster.was_current():
         raise NotReady("this node has not yet received the current list of topics from the controller")
-    sees = session.calls.sees(session.caller)
+    sees = session.calls.visibility_filter(session.caller)
     exchanges = session.context.cluster.image.exchanges
     return [
         exchange for exchange in exchanges.values() if is_topic(exchange) and sees(Resource.EXCHANGE, exchange.name)
@@ -62,13 +69,13 @@ def page(params: Json, field: str, names: Iterable[str], describe: Callable[[str
     try:
         after = base64.b64decode(request_parameters.text(params, "NextToken"), validate=True).decode()
     except ValueError:
-        raise bad("NextToken") from None
+        raise invalid_parameter_error("NextToken") from None
     remaining = sorted(name for name in names if name > after)
     more = {"NextToken": base64.b64encode(remaining[PAGE - 1].encode()).decode()} if len(remaining) > PAGE else {}
     return {field: [describe(name) for name in remaining[:PAGE]], **more}
 
 
-async def create_topic(session: Session, params: Json) -> Json:
+async def create_topic(session: SqsSession, params: Json) -> Json:
     """Create a topic.
 
     Programs call this at every start, so an existing topic needs only the permission to describe it. It may have
@@ -77,15 +84,17 @@ async def create_topic(session: Session, params: Json) -> Json:
     name = request_parameters.text(params, "Name")
     given = request_parameters.text_mapping(params, "Attributes")
     if request_parameters.text(params, "DataProtectionPolicy"):
-        raise bad("DataProtectionPolicy is not supported")
+        raise invalid_parameter_error("DataProtectionPolicy is not supported")
     tags = request_parameters.text_mapping(params, "Tags")
-    wanted = TopicLabel(is_fifo=name.endswith(FIFO_SUFFIX)).changed({"FifoTopic": "false"} | given).with_tags(tags)
+    wanted = (
+        TopicLabel(is_fifo=name.endswith(FIFO_SUFFIX)).with_attributes({"FifoTopic": "false"} | given).with_tags(tags)
+    )
     await session.catch_up()
-    is_seen = session.sees(Resource.EXCHANGE, name)
+    is_seen = session.may_see(Resource.EXCHANGE, name)
     if not is_seen or name not in session.context.cluster.image.exchanges:
         exchange_mapping.check_name(name)
         request = exchanges_pb2.DeclareExchangeRequest(
-            name=name, kind=exchanges_pb2.EXCHANGE_KIND_FANOUT, label=_stored(session, wanted), brief=True
+            name=name, kind=exchanges_pb2.EXCHANGE_KIND_FANOUT, label=_serialize_label(session, wanted), brief=True
         )
         with suppress(AlreadyExists):
             await session.call(rpc_methods.DECLARE_EXCHANGE, request, retry=True)
@@ -93,14 +102,14 @@ async def create_topic(session: Session, params: Json) -> Json:
     if (exchange := session.context.cluster.image.exchanges.get(name)) is None:
         raise NotReady("this node has not yet received the topic's metadata from the controller")
     if not is_topic(exchange):
-        raise bad(f"Name: is already used by an exchange of type {exchange.kind.name.lower()}")
+        raise invalid_parameter_error(f"Name: is already used by an exchange of type {exchange.kind.name.lower()}")
     present = topic_label(exchange.label)
-    if present.changed(given) != present or not tags.items() <= present.tags.items():
-        raise bad("Attributes: Topic already exists with different attributes or tags")
+    if present.with_attributes(given) != present or not tags.items() <= present.tags.items():
+        raise invalid_parameter_error("Attributes: Topic already exists with different attributes or tags")
     return {"TopicArn": topic_arn(session.region, name)}
 
 
-def _stored(session: Session, label: TopicLabel) -> str:
+def _serialize_label(session: SqsSession, label: TopicLabel) -> str:
     """Serialize an SNS topic's attributes for the free-form text field (`label`) of the exchange that implements the
     topic.
 
@@ -111,7 +120,7 @@ def _stored(session: Session, label: TopicLabel) -> str:
     return label.label
 
 
-async def delete_topic(session: Session, params: Json) -> Json:
+async def delete_topic(session: SqsSession, params: Json) -> Json:
     """Delete a topic. Deleting a missing one succeeds."""
     with suppress(UnknownExchange):
         topic = await topic_named(session, name_at(params))
@@ -122,30 +131,30 @@ async def delete_topic(session: Session, params: Json) -> Json:
     return {}
 
 
-async def list_topics(session: Session, params: Json) -> Json:
+async def list_topics(session: SqsSession, params: Json) -> Json:
     names = (topic.name for topic in await all_topics(session))
     return page(params, "Topics", names, lambda name: {"TopicArn": topic_arn(session.region, name)})
 
 
-def subscribed(session: Session, topic: ExchangeRecord) -> list[str]:
+def subscribed_queues(session: SqsSession, topic: ExchangeRecord) -> list[str]:
     """Return the distinct queues that are subscribed to `topic`."""
     image = session.context.cluster.image
     return [name for name in dict.fromkeys(binding.topic for binding in topic.bindings) if queue_in(image, name)]
 
 
-async def get_topic_attributes(session: Session, params: Json) -> Json:
+async def get_topic_attributes(session: SqsSession, params: Json) -> Json:
     topic = await topic_named(session, name_at(params))
     attributes = {
         "TopicArn": topic_arn(session.region, topic.name),
         "Owner": ACCOUNT,
         "SubscriptionsPending": "0",
-        "SubscriptionsConfirmed": str(len(subscribed(session, topic))),
+        "SubscriptionsConfirmed": str(len(subscribed_queues(session, topic))),
         "SubscriptionsDeleted": "0",
     }
     return {"Attributes": attributes | topic_label(topic.label).attributes(attributes["TopicArn"])}
 
 
-async def _relabel(session: Session, name: str, change: Callable[[TopicLabel], TopicLabel]) -> Json:
+async def _relabel(session: SqsSession, name: str, change: Callable[[TopicLabel], TopicLabel]) -> Json:
     """Apply `change` to an SNS topic's stored attributes and tags. After a concurrent update, `change` is applied
     again, so that neither update is lost.
     """
@@ -154,11 +163,11 @@ async def _relabel(session: Session, name: str, change: Callable[[TopicLabel], T
     topic = await topic_named(session, name)
     while True:
         if topic.label and not topic.label.startswith(SNS):
-            raise bad(
+            raise invalid_parameter_error(
                 "SNS attributes cannot be stored: this topic is an exchange whose free-form label is already used by "
                 "another program. Use a topic with another name"
             )
-        request.replaced_label, request.label = topic.label, _stored(session, change(topic_label(topic.label)))
+        request.replaced_label, request.label = topic.label, _serialize_label(session, change(topic_label(topic.label)))
         try:
             await session.call(rpc_methods.DECLARE_EXCHANGE, request, retry=True)
         except PreconditionFailed as error:
@@ -171,17 +180,19 @@ async def _relabel(session: Session, name: str, change: Callable[[TopicLabel], T
             return {}
 
 
-async def set_topic_attributes(session: Session, params: Json) -> Json:
-    given = {request_parameters.required(params, "AttributeName"): request_parameters.text(params, "AttributeValue")}
-    return await _relabel(session, name_at(params), lambda label: label.changed(given))
+async def set_topic_attributes(session: SqsSession, params: Json) -> Json:
+    given = {
+        request_parameters.required_text(params, "AttributeName"): request_parameters.text(params, "AttributeValue")
+    }
+    return await _relabel(session, name_at(params), lambda label: label.with_attributes(given))
 
 
-async def tag_resource(session: Session, params: Json) -> Json:
+async def tag_resource(session: SqsSession, params: Json) -> Json:
     tags = request_parameters.text_mapping(params, "Tags")
     return await _relabel(session, name_at(params, "ResourceArn"), lambda label: label.with_tags(label.tags | tags))
 
 
-async def untag_resource(session: Session, params: Json) -> Json:
+async def untag_resource(session: SqsSession, params: Json) -> Json:
     keys = set(request_parameters.texts(params, "TagKeys"))
 
     def without(label: TopicLabel) -> TopicLabel:
@@ -190,6 +201,6 @@ async def untag_resource(session: Session, params: Json) -> Json:
     return await _relabel(session, name_at(params, "ResourceArn"), without)
 
 
-async def list_tags_for_resource(session: Session, params: Json) -> Json:
+async def list_tags_for_resource(session: SqsSession, params: Json) -> Json:
     tags = topic_label((await topic_named(session, name_at(params, "ResourceArn"))).label).tags
     return {"Tags": [{"Key": key, "Value": value} for key, value in tags.items()]}

@@ -105,23 +105,23 @@ class _AccessPlanner:
         users = {permission.user: User(name=permission.user) for permission in permissions}
         users |= {user.name: user for user in self._definitions.users if all_users or user.name in users}
         for user in users.values():
-            self._user(user)
+            self._plan_user(user)
         # As in RabbitMQ, the last entry for a user and a virtual host replaces earlier ones.
         for permission in {(permission.user, permission.vhost): permission for permission in permissions}.values():
             self._plan.left_out.add_unused_keys(permission, f"a permission of {permission.user}")
             if permission.user in self._plan.users:
-                self._permission(permission)
+                self._plan_permission(permission)
         for restriction in (
             permission for permission in self._definitions.topic_permissions if permission.vhost in self._vhosts
         ):
             self._plan.left_out.add_unused_keys(restriction, f"a topic permission of {restriction.user}")
             if restriction.user in self._plan.users:
-                self._topic_permission(restriction)
+                self._plan_topic_permission(restriction)
             else:
                 self._plan.left_out.add("topic permissions", "their user is not imported", restriction.user)
         return self._plan
 
-    def _user(self, user: User) -> None:
+    def _plan_user(self, user: User) -> None:
         plan = self._plan
         try:
             make = _password_of(user)
@@ -145,7 +145,7 @@ class _AccessPlanner:
         existing_rule = rules.get((resource, name), Rule(user, resource, name))
         rules[resource, name] = Rule(user, resource, name, existing_rule.allow | allow, existing_rule.deny | deny)
 
-    def _permission(self, permission: Permission) -> None:
+    def _plan_permission(self, permission: Permission) -> None:
         user = permission.user
         vhost = self._vhosts[permission.vhost]
         names = {}
@@ -208,7 +208,7 @@ class _AccessPlanner:
         exact = (name for name in matched if name not in covered)
         return sorted({*prefixes.values(), *map(vhost.broker_name, exact)}), denied
 
-    def _topic_permission(self, restriction: TopicPermission) -> None:
+    def _plan_topic_permission(self, restriction: TopicPermission) -> None:
         """Translate a RabbitMQ topic permission. ACLs cannot name routing keys, so an operation that is limited to
         certain keys is denied on the whole exchange.
         """

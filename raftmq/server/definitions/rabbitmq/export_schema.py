@@ -35,7 +35,7 @@ _QUEUE_TYPES = {"rabbit_classic_queue": "classic", "rabbit_quorum_queue": "quoru
 """Some releases export the module that implements a queue type instead of its name."""
 
 
-class Exported(BaseModel):
+class ExportSection(BaseModel):
     """A part of the file. Its fields are the keys that the import uses, and all other keys are kept for the report."""
 
     model_config = ConfigDict(extra="allow")
@@ -50,11 +50,11 @@ class Exported(BaseModel):
             )
             yield from (name for name, item in nested.items() if item not in (None, "", VOID, [], {}))
         for name in type(self).model_fields:
-            if isinstance(part := getattr(self, name), Exported):
+            if isinstance(part := getattr(self, name), ExportSection):
                 yield from (f"{name}.{key}" for key in part.unused_keys())
 
 
-class VhostObject(Exported):
+class VhostObject(ExportSection):
     """An exported object that belongs to a virtual host."""
 
     vhost: str | None = None
@@ -103,17 +103,17 @@ class Parameter(VhostObject):
     value: Any = Field(None, repr=False)
 
 
-class NamedObject(Exported):
+class NamedObject(ExportSection):
     """An exported object that has a name."""
 
     name: str
 
 
-class VhostMetadata(Exported):
+class VhostMetadata(ExportSection):
     default_queue_type: Any = None
 
 
-class VhostSettings(Exported):
+class VhostSettings(ExportSection):
     """The settings of a virtual host. Depending on its release, RabbitMQ exports them in `metadata` or beside it."""
 
     default_queue_type: Any = None
@@ -208,7 +208,7 @@ class Definitions(VhostSettings):
         return sorted({resource.vhost for resource in (*self.queues, *self.exchanges) if resource.vhost is not None})
 
 
-def validated(document: dict[str, Any]) -> Definitions:
+def validate_definitions(document: dict[str, Any]) -> Definitions:
     """Validate a parsed file. Raises ValueError, whose text is meant for users."""
     try:
         json.dumps(document, ensure_ascii=False).encode()

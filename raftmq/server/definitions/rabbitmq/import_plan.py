@@ -19,7 +19,7 @@ from raftmq.core.exchanges.consistent_hash import HASH_HEADER, HASH_PROPERTY
 from raftmq.core.metadata.applied_policy import AppliedPolicy
 from raftmq.core.metadata.exchanges import Binding, ExchangeRecord, check_binding
 from raftmq.core.metadata.image import MetadataImage
-from raftmq.core.metadata.policies import PolicySet, index_policies, matching
+from raftmq.core.metadata.policies import PolicySet, index_policies, matching_policies
 from raftmq.core.metadata.policy_definitions import (
     ALTERNATE_EXCHANGE,
     DEAD_LETTER_EXCHANGE,
@@ -37,13 +37,13 @@ from raftmq.protocols.amqp.wire.field_tables import SHORT_BYTES_MAX
 from raftmq.server.definitions.rabbitmq.export_schema import (
     VOID,
     Definitions,
-    Exported,
     ExportedBinding,
+    ExportSection,
     QueueOrExchange,
     VhostObject,
     VhostSettings,
 )
-from raftmq.server.definitions.rabbitmq.policies import converted
+from raftmq.server.definitions.rabbitmq.policies import convert_policies
 
 P = TypeVar("P", bound=VhostObject)
 
@@ -74,7 +74,7 @@ class Remarks(dict[tuple[str, str], dict[str, None]]):
         if names:
             self.setdefault((what, why), {}).update(dict.fromkeys(names))
 
-    def add_unused_keys(self, item: Exported, title: str) -> None:
+    def add_unused_keys(self, item: ExportSection, title: str) -> None:
         self.add("keys", NO_EQUAL, *(f"{key} of {title}" for key in item.unused_keys()))
 
 
@@ -133,7 +133,7 @@ class Plan:
 
     def policy_of(self, name: str, kind: str) -> AppliedPolicy | None:
         """Return the imported RabbitMQ policies that apply to an exchange, or to a queue of the type `kind`."""
-        return matching(self._image, self.vhost.prefix, name, kind)
+        return matching_policies(self._image, self.vhost.prefix, name, kind)
 
     def leave_policies_to_cluster(self) -> None:
         """Undo the effects of RabbitMQ policies on the queues and exchanges to import, because the cluster will apply
@@ -199,35 +199,35 @@ class _Planner:
         self._dead_letter_anywhere: set[str] = set()
         """The names of the policies that dead-letter to the default exchange without a routing key."""
 
-    def _here(self, things: Iterable[P]) -> list[P]:
+    def _in_this_vhost(self, things: Iterable[P]) -> list[P]:
         return [item for item in things if item.vhost in (None, self._vhost)]
 
     def plan(self) -> Plan:
         definitions = self._definitions
-        self._settings()
+        self._plan_vhost_settings()
         for is_operator, policies in ((False, definitions.policies), (True, definitions.operator_policies)):
-            converted_policies = converted(
-                self._here(policies), self._plan.vhost, self._leave_out, is_operator=is_operator
+            converted_policies = convert_policies(
+                self._in_this_vhost(policies), self._plan.vhost, self._leave_out, is_operator=is_operator
             )
             self._plan.policies += converted_policies
-        for policy in self._here(definitions.policies):
+        for policy in self._in_this_vhost(definitions.policies):
             if dead_letters_anywhere(policy.definition):
                 self._dead_letter_anywhere.add(policy.name)
                 self._plan.changed.add("policies", _ONLY_IMPORTED_QUEUES, policy.name)
-        for queue in self._here(definitions.queues):
+        for queue in self._in_this_vhost(definitions.queues):
             self._queue(queue)
-        for exchange in self._here(definitions.exchanges):
-            self._exchange(exchange)
+        for exchange in self._in_this_vhost(definitions.exchanges):
+            self._plan_exchange(exchange)
         for key, declared in self._exchanges.items():
             if local_name(key) not in BUILT_IN or self._alternate(declared):
-                self._place(key)
-        for bound in self._here(definitions.bindings):
-            self._binding(bound)
-        self._others()
-        self._unused_keys()
+                self._add_exchange(key)
+        for bound in self._in_this_vhost(definitions.bindings):
+            self._plan_binding(bound)
+        self._report_unsupported()
+        self._report_unused_keys()
         return self._plan
 
-    def _settings(self) -> None:
+    def _plan_vhost_settings(self) -> None:
         named = [vhost for vhost in self._definitions.vhosts if vhost.name == self._vhost]
         for vhost in named:
             self._plan.left_out.add_unused_keys(vhost, f"virtual host {vhost.name}")
@@ -237,21 +237,21 @@ class _Planner:
         elif self._queue_type:
             self._leave_out("default queue types", f"it must be {' or '.join(QUEUE_TYPES)}", self._queue_type)
 
-    def _unused_keys(self) -> None:
+    def _report_unused_keys(self) -> None:
         definitions = self._definitions
         report = self._plan.left_out.add_unused_keys
         for kind, things in (("queue", definitions.queues), ("exchange", definitions.exchanges)):
-            for item in self._here(things):
+            for item in self._in_this_vhost(things):
                 report(item, f"{kind} {item.name}")
-        for policy in self._here([*definitions.policies, *definitions.operator_policies]):
+        for policy in self._in_this_vhost([*definitions.policies, *definitions.operator_policies]):
             report(policy, f"policy {policy.name}")
-        for bound in self._here(definitions.bindings):
+        for bound in self._in_this_vhost(definitions.bindings):
             report(bound, f"binding {bound}")
 
-    def _others(self) -> None:
+    def _report_unsupported(self) -> None:
         definitions = self._definitions
         leave_out = self._leave_out
-        for parameter in self._here(definitions.parameters):
+        for parameter in self._in_this_vhost(definitions.parameters):
             why = (
                 "use 'raftmq rabbitmq move --follow' to move a queue's messages continuously"
                 if parameter.component == "shovel"
@@ -283,7 +283,7 @@ class _Planner:
             arguments = {name: value for name, value in queue.arguments.items() if name != "x-queue-type"}
             if kind != "classic" or queue.arguments.get("x-queue-type") == kind:
                 arguments["x-queue-type"] = kind
-            declared = self._declared(queue.name, self._supported(arguments, queue.name))
+            declared = self._to_declaration(queue.name, self._supported_arguments(arguments, queue.name))
             own_arguments = governed = declared.arguments
             if (policy := self._plan.policy_of(queue.name, kind)) is not None:
                 definition = decode(policy.definition)
@@ -300,13 +300,13 @@ class _Planner:
             )
             self._plan.queues[self._key(queue.name)] = planned
 
-    def _declared(self, name: str, arguments: Mapping[str, Any]) -> Declaration:
+    def _to_declaration(self, name: str, arguments: Mapping[str, Any]) -> Declaration:
         usable = {key: value for key, value in arguments.items() if key != _DEAD_KEY or _DEAD_EXCHANGE in arguments}
         if len(usable) < len(arguments):
             self._leave_out("arguments", "the queue has no dead-letter exchange", f"{_DEAD_KEY} of {name}")
-        return declarations.declared_queue(name, True, False, False, usable)
+        return declarations.parse_queue_declaration(name, True, False, False, usable)
 
-    def _supported(self, arguments: Mapping[str, Any], queue: str) -> dict[str, Any]:
+    def _supported_arguments(self, arguments: Mapping[str, Any], queue: str) -> dict[str, Any]:
         """Return the queue arguments that the AMQP listener supports, and list the others in the import report."""
         supported = {}
         beside = {"x-queue-type": "stream"} if arguments.get("x-queue-type") == "stream" else {_DEAD_EXCHANGE: ""}
@@ -314,7 +314,7 @@ class _Planner:
             value = int(value) if isinstance(value, float) and value.is_integer() else value  # as some tools write them
             shown = f"{name}={value!r} of {queue}"
             try:
-                taken = declarations.declared_queue(queue, True, False, False, {**beside, name: value})
+                taken = declarations.parse_queue_declaration(queue, True, False, False, {**beside, name: value})
             except AmqpError:
                 self._leave_out("arguments", UNKNOWN, shown)
                 continue
@@ -326,7 +326,7 @@ class _Planner:
 
     # -- exchanges ---------------------------------------------------------------------------------------------------
 
-    def _exchange(self, exchange: QueueOrExchange) -> None:
+    def _plan_exchange(self, exchange: QueueOrExchange) -> None:
         if exchange.name in BUILT_IN or not exchange.name:
             shown = (f"{name}={value!r} of {exchange.name}" for name, value in exchange.arguments.items())
             self._leave_out("arguments", "a built-in exchange has none", *shown)
@@ -340,7 +340,7 @@ class _Planner:
                 if name in (HASH_HEADER, HASH_PROPERTY) or _is_supported_exchange_argument(name, value)
             }
             try:
-                declared = self._exchanges[self._key(exchange.name)] = declarations.declared_exchange(
+                declared = self._exchanges[self._key(exchange.name)] = declarations.parse_exchange_declaration(
                     exchange.name, exchange.type, True, exchange.auto_delete, exchange.internal, arguments
                 )
             except AmqpError as error:
@@ -356,7 +356,7 @@ class _Planner:
         given = {} if policy is None else decode(policy.definition)
         return self._key(str(exchange.arguments.get(ALTERNATE_EXCHANGE, given.get(ALTERNATE_EXCHANGE, ""))))
 
-    def _place(self, key: str) -> None:
+    def _add_exchange(self, key: str) -> None:
         """Add an exchange to the plan, after the chain of alternate exchanges that it depends on."""
         planned = self._plan.exchanges
         chain = {}
@@ -376,7 +376,7 @@ class _Planner:
 
     # -- bindings ----------------------------------------------------------------------------------------------------
 
-    def _binding(self, bound: ExportedBinding) -> None:
+    def _plan_binding(self, bound: ExportedBinding) -> None:
         source = self._key(bound.source)
         to = self._key(bound.destination)
         if not source:
@@ -397,14 +397,14 @@ class _Planner:
         if arguments != bound.arguments:
             why = f'"{VOID}" matches any value, because RabbitMQ exports a header without a value that way'
             self._plan.changed.add("bindings", why, str(bound))
-        self._place(source)
-        self._place(exchange)
+        self._add_exchange(source)
+        self._add_exchange(exchange)
         self._plan.bindings[source, binding] = bound
 
 
 def _is_supported_exchange_argument(name: str, value: Any) -> bool:
     """Return whether the AMQP listener supports this exchange argument."""
     try:
-        return bool(declarations.declared_exchange("", "direct", True, False, False, {name: value}).arguments)
+        return bool(declarations.parse_exchange_declaration("", "direct", True, False, False, {name: value}).arguments)
     except AmqpError:
         return False

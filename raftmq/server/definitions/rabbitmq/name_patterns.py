@@ -78,20 +78,20 @@ class _Expander(RegexParser[list[_Sequence]]):
     Its alphabet is the one marker `_ANY`. It raises ValueError for syntax that names and prefixes cannot express.
     """
 
-    def _single(self) -> list[_Sequence]:
+    def _parse_atom(self) -> list[_Sequence]:
         if self._peek() in "[]}":
             raise ValueError("classes and stray brackets are not expanded")
-        return super()._single()
+        return super()._parse_atom()
 
-    def _chars(self, char: str) -> frozenset[str]:
-        if char == "\\" and (char := self._take()).isascii() and char.isalnum():
+    def _parse_char(self, char: str) -> frozenset[str]:
+        if char == "\\" and (char := self._next_char()).isascii() and char.isalnum():
             raise ValueError("escape sequences such as '\\d' are not expanded")
         return frozenset(char)
 
-    def _repeated(self, part: list[_Sequence]) -> list[_Sequence]:
+    def _parse_quantifiers(self, part: list[_Sequence]) -> list[_Sequence]:
         start = self._at
         last = self._text[self._at - 1]
-        repeated = super()._repeated(part)
+        repeated = super()._parse_quantifiers(part)
         quantifier = self._text[start : self._at]
         is_group = last == ")"
         is_wildcard = quantifier in ("*", "+") and part == [(_ANY,)] and not is_group
@@ -101,17 +101,17 @@ class _Expander(RegexParser[list[_Sequence]]):
             raise ValueError("only '.*', '.+' and optional parts are expanded")
         return repeated
 
-    def _one_of(self, chars: frozenset[str]) -> list[_Sequence]:
+    def _char_set(self, chars: frozenset[str]) -> list[_Sequence]:
         return [(char,) for char in chars]
 
     def _anchor(self, char: str) -> list[_Sequence]:
         return [(_START if char == "^" else _END,)]
 
-    def _in_order(self, parts: list[list[_Sequence]]) -> list[_Sequence]:
+    def _concatenation(self, parts: list[list[_Sequence]]) -> list[_Sequence]:
         _check_count(prod(map(len, parts)))
         return [tuple(chain(*choices)) for choices in product(*parts)]
 
-    def _either(self, options: list[list[_Sequence]]) -> list[_Sequence]:
+    def _alternation(self, options: list[list[_Sequence]]) -> list[_Sequence]:
         _check_count(sum(map(len, options)))
         return list(chain(*options))
 

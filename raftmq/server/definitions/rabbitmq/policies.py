@@ -6,13 +6,13 @@ from collections.abc import Callable, Iterable
 from dataclasses import replace
 
 from raftmq.common.virtual_hosts import VirtualHost
-from raftmq.core.metadata.policies import PolicySet, validated
+from raftmq.core.metadata.policies import PolicySet, validate_policy
 from raftmq.core.metadata.policy_definitions import DEAD_LETTER_EXCHANGE, check_key, dead_letters_anywhere, encode
 from raftmq.errors import InvalidArgument
 from raftmq.server.definitions.rabbitmq.export_schema import Policy
 
 
-def converted(
+def convert_policies(
     policies: Iterable[Policy], vhost: VirtualHost, leave_out: Callable[[str, str, str], None], *, is_operator: bool
 ) -> list[PolicySet]:
     """Return the policies, without the keys that raftmq does not support.
@@ -39,7 +39,7 @@ def converted(
                 leave_out("keys of policies", why, f"{DEAD_LETTER_EXCHANGE}={exchange!r} of {policy.name}")
         stored = PolicySet(vhost.name, policy.name, policy.pattern, "{}", policy.apply_to, policy.priority, is_operator)
         try:
-            by_name[policy.name] = replace(validated(stored), definition=encode(definition))
+            by_name[policy.name] = replace(validate_policy(stored), definition=encode(definition))
         except InvalidArgument as error:
             leave_out("policies", f"{error}; policies with a lower priority apply instead", policy.name)
     return sorted(by_name.values(), key=lambda policy: (-policy.priority, policy.name))

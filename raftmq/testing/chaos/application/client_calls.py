@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from raftmq.errors import InvalidArgument
-from raftmq.node.broker.dispatch.client_activity import Source
+from raftmq.node.broker.dispatch.client_activity import ConsumedSource
 from raftmq.node.broker.queues.receive import partition_of, unpack_token
 from raftmq.protocols.amqp import declarations
 from raftmq.protocols.amqp.queues.queue_interface import Queue
@@ -45,7 +45,7 @@ def acknowledged_by(request: object) -> tuple[EventKind, list[Span]]:
             return "acknowledged", []
 
 
-def delivered_by(source: Source, response: object) -> list[Span]:
+def delivered_by(source: ConsumedSource, response: object) -> list[Span]:
     """Return the messages in a response to a request that consumes from `source`."""
     topic, group, _, partition = source
     match response:

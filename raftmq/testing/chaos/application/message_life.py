@@ -59,7 +59,7 @@ async def describe(
     """
     lives = []
     for consumer, consumer_events, own_kills in _by_consumer(events, kills, names):
-        if not (suspect_positions := suspects(consumer_events, own_kills)):
+        if not (suspect_positions := likely_affected(consumer_events, own_kills)):
             continue
         known_texts = {
             Position(event.topic, event.partition, event.first): event.text for event in consumer_events if event.text
@@ -67,14 +67,14 @@ async def describe(
         wanted = suspect_positions if complaint else suspect_positions[:1]
         texts = {position: known_texts[position] for position in wanted if position in known_texts}
         texts |= await _read(client, [position for position in wanted if position not in known_texts])
-        named = named_in(complaint, texts)
+        named = message_named_in(complaint, texts)
         position = named or suspect_positions[0]
         which = "a message that the check names" if named else "a message that may be affected"
         content = f", {texts[position][:SHOWN_MAX]!r}" if position in texts else ""
         where = f"({position.topic}/{position.partition}, offset {position.offset}{content}) in {consumer}"
         life = Life(f"The life of {which} {where}:", steps(position, consumer_events, own_kills, names))
         # Every group may have had the named message shortly before a kill, but usually only one has mishandled it.
-        if not complaint or named in suspects(consumer_events, ()):
+        if not complaint or named in likely_affected(consumer_events, ()):
             return life
         lives.append((named is None, life))
     return min(lives, key=itemgetter(0))[1] if lives else None
@@ -118,7 +118,7 @@ async def _read(client: Client, positions: Sequence[Position]) -> dict[Position,
     return texts
 
 
-def suspects(events: Sequence[MessageEvent], kills: Sequence[Kill]) -> list[Position]:
+def likely_affected(events: Sequence[MessageEvent], kills: Sequence[Kill]) -> list[Position]:
     """Return the messages that a failure may have affected, the likeliest first."""
 
     def positions(event: MessageEvent) -> list[Position]:
@@ -148,7 +148,7 @@ def suspects(events: Sequence[MessageEvent], kills: Sequence[Kill]) -> list[Posi
     return list(dict.fromkeys(candidates))[:SUSPECTS_MAX]
 
 
-def named_in(output: str, texts: Mapping[Position, str]) -> Position | None:
+def message_named_in(output: str, texts: Mapping[Position, str]) -> Position | None:
     """Return the first message of which `output` has a distinctive word, such as an id, or None.
 
     A word is distinctive if only one of the messages has it.

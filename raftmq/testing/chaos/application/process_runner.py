@@ -111,7 +111,7 @@ class ApplicationProcess:
             await self._may_run.wait()
             self.start()
 
-    async def printed(self, text: str) -> None:
+    async def wait_for_output(self, text: str) -> None:
         """Wait for the next line of output that contains `text`."""
         entry = text, asyncio.Event()
         self._awaited.append(entry)

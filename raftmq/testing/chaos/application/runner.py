@@ -101,7 +101,7 @@ class Application:
         trigger_aims = replace(trigger, pids=[*commands]).aims(self.triggers.events(), commands)
         return [aim for name in ([process] if process else consumers) for aim in trigger_aims if aim.process == name]
 
-    def seem_detached(self) -> list[ApplicationProcess]:
+    def detached_consumers(self) -> list[ApplicationProcess]:
         """Return the consumers whose command has received nothing while a client outside all commands has. Their work
         then probably runs in a container or a daemon, which signals do not reach."""
         names = self.names

@@ -21,14 +21,14 @@ def arguments_of(command: str | list[str]) -> list[str]:
     return arguments
 
 
-def _checked(command: str | list[str]) -> str | list[str]:
+def _validate_command(command: str | list[str]) -> str | list[str]:
     arguments = arguments_of(command)
     if isinstance(command, str) and {"|", "&&", "||", ";", ">", ">>", "<", "&"} & set(arguments):
         raise ValueError("commands do not run in a shell; write sh -c '...' to use one")
     return command
 
 
-Command = Annotated[str | list[str], AfterValidator(_checked)]
+Command = Annotated[str | list[str], AfterValidator(_validate_command)]
 LoginMethod = Literal["certificate", "password", "token"]
 
 

@@ -22,7 +22,7 @@ from typing import Any, TextIO
 from weakref import WeakKeyDictionary
 
 from raftmq.errors import Outcome, Unavailable
-from raftmq.node.broker.dispatch.client_activity import ClientActivity, Source
+from raftmq.node.broker.dispatch.client_activity import ClientActivity, ConsumedSource
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
 from raftmq.node.broker.dispatch.streaming_rpc import Stream
 from raftmq.protocols.amqp.connections.channel_consumers import ChannelSubscriber, Unacknowledged
@@ -84,13 +84,13 @@ class Tracer:
         return self._sockets[client]
 
     def _claim(self, events: Sequence[MessageEvent]) -> Trigger | None:
-        armed = self.files.armed()
+        armed = self.files.armed_trigger()
         matching = [event for event in events if armed is not None and armed.matches(event)]
         if matching and matching[0].kind == "committed":
-            matching = self._advancing(matching)
+            matching = self._advancing_commits(matching)
         return self.files.claim() if matching else None
 
-    def _advancing(self, commits: Sequence[MessageEvent]) -> list[MessageEvent]:
+    def _advancing_commits(self, commits: Sequence[MessageEvent]) -> list[MessageEvent]:
         """Return the commits that acknowledge a record. Clients also commit where they start, and repeat commits."""
         for event in self.files.new_events():
             place = event.pid, event.topic, event.partition
@@ -118,10 +118,10 @@ def _stop(trigger: Trigger) -> None:
 
 def trace_deliveries(tracer: Tracer) -> None:
     """Observe the responses to gRPC and SQS clients and to Kafka's share consumers, and Kafka's fetches."""
-    responded = ClientActivity.responded
+    responded = ClientActivity.note_response
     kafka_fetch = KafkaFetch.run
 
-    def around_response(client: ClientActivity, source: Source | None, response: Any) -> None:
+    def around_response(client: ClientActivity, source: ConsumedSource | None, response: Any) -> None:
         responded(client, source, response)
         if source is not None:
             tracer.observe(client, "delivered", delivered_by(source, response))
@@ -134,7 +134,7 @@ def trace_deliveries(tracer: Tracer) -> None:
             tracer.observe(client, "delivered", [span for span in spans if span.first < span.end])
         return response
 
-    ClientActivity.responded = around_response  # type: ignore[method-assign, assignment]
+    ClientActivity.note_response = around_response  # type: ignore[method-assign, assignment]
     KafkaFetch.run = around_kafka_fetch  # type: ignore[method-assign, assignment]
 
 
@@ -146,22 +146,22 @@ def trace_acknowledging_calls(tracer: Tracer) -> None:
     fired: object = None
     lost: object = None
 
-    def arrived(client: ClientActivity, request: object) -> None:
+    def on_request(client: ClientActivity, request: object) -> None:
         nonlocal fired, lost
         if request is not lost and (trigger := tracer.observe(client, *acknowledged_by(request))):
             fired = request
             if trigger.moment == "acknowledging":
                 lost = request  # a front end retries with the same object, and its retries must fail too
 
-    def around_begin(client: ClientActivity, request: Any) -> Source | None:
-        arrived(client, request)
+    def around_begin(client: ClientActivity, request: Any) -> ConsumedSource | None:
+        on_request(client, request)
         return begin(client, request)
 
     async def around_requests(stream: Stream) -> AsyncIterator[Any]:
         async for request in requests(stream):
             is_work = isinstance(request, queue_pb2.WorkRequest)
             if is_work and stream._activity is not None and (field := request.WhichOneof("request")):
-                arrived(stream._activity, getattr(request, field))
+                on_request(stream._activity, getattr(request, field))
             yield request
 
     async def around_call(dispatcher: CallDispatcher, method: Any, request: Any, *rest: Any) -> Any:

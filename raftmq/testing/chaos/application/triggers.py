@@ -160,14 +160,14 @@ class TriggerFiles:
         port: int = json.loads(self._ports.read_bytes())[node][protocol]
         return port
 
-    def armed(self) -> Trigger | None:
+    def armed_trigger(self) -> Trigger | None:
         try:
             return Trigger(**json.loads(self._armed.read_bytes()))
         except FileNotFoundError:
             return None
 
     def claim(self) -> Trigger | None:
-        """Take the armed trigger, unless another node has. The experiment may have replaced it since `armed`."""
+        """Take the armed trigger, unless another node has. It may have been replaced since `armed_trigger`."""
         try:
             self._armed.rename(self._claimed)
         except FileNotFoundError:

@@ -69,7 +69,7 @@ _WITHOUT_DISKS: dict[str, type[Fault[Any]]] = {
 }
 
 
-def kind(plan: FaultPlan, means: Capabilities) -> type[Fault[Any]]:
+def fault_class(plan: FaultPlan, means: Capabilities) -> type[Fault[Any]]:
     """Return the class that implements a fault, or a fallback class if root access or proxies are unavailable."""
     if isinstance(plan, Die) and plan.write is not None:
         return crash_points.DieAtWriteFault

@@ -11,7 +11,7 @@ from raftmq.testing.chaos.application.runner import Application
 from raftmq.testing.chaos.application.triggers import MessageEvent, Trigger
 from raftmq.testing.chaos.fault_schema import StrikeApplication
 from raftmq.testing.chaos.fault_targets import RunContext
-from raftmq.testing.chaos.faults.base import NotAsPlanned, until
+from raftmq.testing.chaos.faults.base import NotAsPlanned, poll_until
 from raftmq.testing.chaos.faults.clients import ClientProcessFault
 from raftmq.testing.chaos.topology import link
 
@@ -40,9 +40,14 @@ class StrikeApplicationFault(ClientProcessFault[StrikeApplication]):
 
     async def wait_until_due(self) -> None:
         if self.plan.after_output is None:
-            await until(lambda: self.plan.manner == "cut" or len(self._running) >= self.plan.count, RESTART_SECONDS)
+            await poll_until(
+                lambda: self.plan.manner == "cut" or len(self._running_processes) >= self.plan.count, RESTART_SECONDS
+            )
             return
-        waits = {asyncio.create_task(process.printed(self.plan.after_output)): process for process in self._candidates}
+        waits = {
+            asyncio.create_task(process.wait_for_output(self.plan.after_output)): process
+            for process in self._candidates
+        }
         try:
             done, _ = await asyncio.wait(waits, timeout=OUTPUT_SECONDS, return_when=asyncio.FIRST_COMPLETED)
             self._triggered = next((process for wait, process in waits.items() if wait in done), None)
@@ -58,7 +63,7 @@ class StrikeApplicationFault(ClientProcessFault[StrikeApplication]):
             topology = self.arena.topology
             await self._cut(topology.with_protocols(link("clients", node) for node in topology.nodes))
             return
-        running = self._running
+        running = self._running_processes
         if self._triggered is not None:
             if self._triggered.pid is None or self._triggered.pid != self._printer_pid:
                 raise NotAsPlanned(f"{self._triggered.name} exited after it printed '{self.plan.after_output}'")
@@ -67,16 +72,16 @@ class StrikeApplicationFault(ClientProcessFault[StrikeApplication]):
             raise NotAsPlanned(f"only {len(running)} of the required {self.plan.count} processes are running")
         self.arena.rng.shuffle(running)
         running.sort(key=lambda process: process is not self._triggered)
-        await self._hit(running[: self.plan.count])
+        await self._hit_processes(running[: self.plan.count])
 
     def _check_reachable(self, processes: list[ApplicationProcess]) -> None:
-        if process := next(filter(processes.__contains__, self._application.seem_detached()), None):
+        if process := next(filter(processes.__contains__, self._application.detached_consumers()), None):
             raise NotAsPlanned(
                 f"{process.name} has received no messages, but a process outside the application has; signals do not "
                 "reach a worker that runs in a container, as a daemon or with setsid"
             )
 
-    async def _hit(self, processes: list[ApplicationProcess]) -> None:
+    async def _hit_processes(self, processes: list[ApplicationProcess]) -> None:
         self._check_reachable(processes)
         if self.plan.manner == "kill":
             self._application.note_kill(processes)
@@ -93,7 +98,7 @@ class StrikeApplicationFault(ClientProcessFault[StrikeApplication]):
         return [instance for name in instances if self.plan.process in (None, name) for instance in instances[name]]
 
     @property
-    def _running(self) -> list[ApplicationProcess]:
+    def _running_processes(self) -> list[ApplicationProcess]:
         return [process for process in self._candidates if process.pid is not None]
 
 
@@ -134,7 +139,7 @@ class KillAtMomentFault(StrikeApplicationFault):
         def has_passed() -> bool:
             return any(map(replace(trigger, pids=self._pids()).matches, application.triggers.events()[seen:]))
 
-        if await until(has_passed, application.wait_limit_s) and (claimed := await self._fire(trigger, deadline)):
+        if await poll_until(has_passed, application.wait_limit_s) and (claimed := await self._fire(trigger, deadline)):
             events = application.triggers.events()[seen:]
             self._call = next((event for event in events if event.fired and claimed.matches(event)), None)
 
@@ -150,17 +155,17 @@ class KillAtMomentFault(StrikeApplicationFault):
             files.arm(trigger)
             try:
                 armed = trigger.pids
-                await until(lambda: not files.is_armed or self._pids() != armed, deadline - loop.time())  # noqa: B023
+                await poll_until(lambda: not files.is_armed or self._pids() != armed, deadline - loop.time())  # noqa: B023
             finally:
                 is_claimed = not files.disarm()
             if is_claimed:
-                await until(lambda: files.is_done, HANDLED_SECONDS)  # the node may have been killed meanwhile
+                await poll_until(lambda: files.is_done, HANDLED_SECONDS)  # the node may have been killed meanwhile
                 return trigger
         return None
 
     async def inject(self) -> None:
         if (call := self._call) is None:
-            self._check_reachable(self._running)
+            self._check_reachable(self._running_processes)
             what = "received" if self.plan.when == "received" else "acknowledged"
             source = "/".join(filter(None, (self.plan.topic, self.plan.group)))
             raise NotAsPlanned(f"{self.subject} {what} no messages{source and f' of {source}'} in time")
@@ -177,7 +182,7 @@ class KillAtMomentFault(StrikeApplicationFault):
             "partition": f"{call.topic}/{call.partition}",
             "offset": call.end - 1,
         }
-        await self._hit(self._running)
+        await self._hit_processes(self._running_processes)
 
     async def heal(self) -> None:
         try:

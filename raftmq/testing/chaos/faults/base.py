@@ -55,7 +55,7 @@ class Fault(ABC, Generic[PlanT]):
         self.proof = Proof()
 
     @classmethod
-    def available(cls, plan: PlanT, means: Capabilities) -> str:
+    def unavailable_reason(cls, plan: PlanT, means: Capabilities) -> str:
         """Return why this machine cannot inject the fault, or an empty string. Called before the load starts."""
         return ""
 
@@ -72,7 +72,7 @@ class Fault(ABC, Generic[PlanT]):
     @property
     def where(self) -> str:
         """The affected nodes as text or, before they are chosen, the target that the experiment names."""
-        return named(self.targets) or str(getattr(self.plan, "target", ""))
+        return format_nodes(self.targets) or str(getattr(self.plan, "target", ""))
 
     async def wait_until_due(self) -> None:
         """Wait, for a limited time, until the fault's target is available. If it never is, `inject` fails."""
@@ -101,7 +101,7 @@ class Fault(ABC, Generic[PlanT]):
     def confirm_role(self) -> None:
         """Record the role of the chosen nodes again, at the moment when the fault takes effect."""
         if (role := self.proof.role) is not None:
-            role.seen = self.arena.roles.now(role.seen.partition)
+            role.seen = self.arena.roles.current_leadership(role.seen.partition)
 
     def confirm_role_at_stop(self) -> None:
         """Update the evidence of the target nodes' role from their last log lines, after they were killed or paused."""
@@ -122,7 +122,7 @@ class Fault(ABC, Generic[PlanT]):
         pids = {node: self.arena.processes.pid(node) for node in self.choose()}
         running = {node: pid for node, pid in pids.items() if pid is not None}
         if not running:
-            raise NotAsPlanned(f"the target is not running: {named(pids)}")
+            raise NotAsPlanned(f"the target is not running: {format_nodes(pids)}")
         self.targets = tuple(running)
         return running
 
@@ -134,20 +134,20 @@ class Fault(ABC, Generic[PlanT]):
 
     async def has_ended(self, node: NodeId) -> bool:
         """Wait for a node's process to exit on its own. Returns False if it still runs after STOPS_SECONDS."""
-        return await until(lambda: self.arena.processes.pid(node) is None, STOPS_SECONDS)
+        return await poll_until(lambda: self.arena.processes.pid(node) is None, STOPS_SECONDS)
 
 
-class Shimmed(Fault[PlanT]):
+class PreloadFault(Fault[PlanT]):
     """A fault that is injected by the C library which ``LD_PRELOAD`` loads into the nodes (see ``shim``)."""
 
     means = "preloaded library"
 
     @classmethod
-    def available(cls, plan: PlanT, means: Capabilities) -> str:
+    def unavailable_reason(cls, plan: PlanT, means: Capabilities) -> str:
         return means.why_no_shims
 
 
-class Layered(Fault[PlanT]):
+class InNodeFault(Fault[PlanT]):
     """A fault that is injected inside a node, by a wrapper around the node's incoming peer messages or disk writes (see
     ``faulty_node``).
     """
@@ -155,25 +155,25 @@ class Layered(Fault[PlanT]):
     means = "message layer in the nodes"
 
 
-class Proxied(Fault[PlanT]):
+class ProxyFault(Fault[PlanT]):
     """A fault that toxiproxy-server injects."""
 
     means = "toxiproxy"
 
     @classmethod
-    def available(cls, plan: PlanT, means: Capabilities) -> str:
+    def unavailable_reason(cls, plan: PlanT, means: Capabilities) -> str:
         return means.why_no_proxies
 
 
-class Mounted(Fault[PlanT]):
+class MountFault(Fault[PlanT]):
     means = "dedicated file system for the node"
 
     @classmethod
-    def available(cls, plan: PlanT, means: Capabilities) -> str:
+    def unavailable_reason(cls, plan: PlanT, means: Capabilities) -> str:
         return means.why_no_disks
 
 
-async def until(is_so: Callable[[], bool], seconds: float, every_s: float = 0.02) -> bool:
+async def poll_until(is_so: Callable[[], bool], seconds: float, every_s: float = 0.02) -> bool:
     """Poll until `is_so` returns true. Returns False on timeout."""
     deadline = asyncio.get_running_loop().time() + seconds
     while not is_so():
@@ -183,7 +183,7 @@ async def until(is_so: Callable[[], bool], seconds: float, every_s: float = 0.02
     return True
 
 
-def named(nodes: Iterable[int]) -> str:
+def format_nodes(nodes: Iterable[int]) -> str:
     """Format nodes as ``node 1`` or ``nodes 1, 2``. The result is empty if there are none."""
     numbers = [str(node) for node in nodes]
     return f"node{'s' if len(numbers) > 1 else ''} {', '.join(numbers)}" if numbers else ""

@@ -16,8 +16,8 @@ from raftmq.testing.cluster_launcher import HOST
 from raftmq.testing.load.client import Protocol
 from raftmq.testing.load.connections.base import Address, Queue, User
 from raftmq.testing.load.processes import Signals
-from raftmq.testing.load.tasks import in_background, until, within
-from raftmq.testing.load.traffic import Traffic, in_turns
+from raftmq.testing.load.tasks import poll_until, run_in_background, wait_or_cancel
+from raftmq.testing.load.traffic import Traffic, round_robin_batches
 
 RETENTION_BYTES = 1 << 20
 BATCH_RECORDS = 10
@@ -39,10 +39,12 @@ class Flood:
     async def run(self, signals: Signals) -> dict[str, int]:
         os.setsid()  # as the workloads' processes do
         traffic = Traffic(Protocol.GRPC, _TENANT)
-        await signals.started()
-        async with in_background([traffic.send(in_turns(self.queues, BATCH_RECORDS, RECORD_BYTES), self.in_flight)]):
+        await signals.wait_for_start()
+        async with run_in_background(
+            [traffic.send(round_robin_batches(self.queues, BATCH_RECORDS, RECORD_BYTES), self.in_flight)]
+        ):
             await signals.ending.wait()
-            await within(FIRST_ANSWER_S, until(lambda: bool(traffic.tally.acknowledged)))
+            await wait_or_cancel(FIRST_ANSWER_S, poll_until(lambda: bool(traffic.tally.acknowledged)))
         tally = traffic.tally
         return {"acknowledged": len(tally.acknowledged), "rejected": tally.rejected, "closed": tally.closed}
 
@@ -60,7 +62,7 @@ class BurstFault(Fault[Burst]):
             await self._prepare()
 
     async def _prepare(self) -> None:
-        self._stored_before = await self._stored()
+        self._stored_before = await self._count_stored()
         partitions = (await self.arena.admin.admin.describe_topic(BURST_TOPIC)).partitions[: self.plan.partitions]
         ports = {entry.id: entry.client_port for entry in self.arena.topology.config.nodes}
         # A node forwards the requests for a partition that it does not lead.
@@ -84,7 +86,7 @@ class BurstFault(Fault[Burst]):
             seen = await self._process.outcome()
         finally:
             await self._process.close()
-        stored = await self._stored() - self._stored_before
+        stored = await self._count_stored() - self._stored_before
         self.proof.evidence = seen | {"stored": stored}
         if not seen["acknowledged"]:
             raise NotAsPlanned("the nodes acknowledged no record of the burst")
@@ -92,6 +94,6 @@ class BurstFault(Fault[Burst]):
         if stored < seen["acknowledged"]:
             self.proof.violation = f"{seen['acknowledged']:,} records were acknowledged, but {stored:,} were stored"
 
-    async def _stored(self) -> int:
+    async def _count_stored(self) -> int:
         bounds = await self.arena.admin.list_offsets(BURST_TOPIC, timeout_ms=READ_TIMEOUT_MS)
         return sum(partition.high_watermark for partition in bounds)

@@ -15,9 +15,9 @@ from raftmq.common.tls.client import open_channel
 from raftmq.testing.chaos.fault_schema import SlowConsumers, StrikeApplication, StrikeWorkers
 from raftmq.testing.chaos.fault_targets import TOPIC, Capabilities
 from raftmq.testing.chaos.faults import network, proxy_probe
-from raftmq.testing.chaos.faults.base import Fault, NotAsPlanned, Proxied
-from raftmq.testing.chaos.faults.network import answering, owned, proxies_of, silence_s
-from raftmq.testing.chaos.faults.processes import are_gone, stopped
+from raftmq.testing.chaos.faults.base import Fault, NotAsPlanned, ProxyFault
+from raftmq.testing.chaos.faults.network import probe_until_answered, proxies_of, silence_s, with_new_owner
+from raftmq.testing.chaos.faults.processes import are_gone, wait_until_stopped
 from raftmq.testing.chaos.proxies import Toxic
 from raftmq.v1 import broker_pb2, broker_pb2_grpc
 
@@ -26,7 +26,7 @@ ALL = 2**40
 FIRST_SECONDS = 20.0
 
 
-class _Subscribed(NamedTuple):
+class _OpenSubscription(NamedTuple):
     call: grpc.aio.StreamStreamCall  # type: ignore[type-arg]
     partition: int
     next_offset: int
@@ -42,7 +42,7 @@ class SlowConsumersFault(Fault[SlowConsumers]):
     words = "{plan.consumers} consumers that do not read"
     means = "subscriptions that are not read"
     _channels: Sequence[grpc.aio.Channel] = ()
-    _begun: Sequence[_Subscribed] = ()
+    _begun: Sequence[_OpenSubscription] = ()
 
     async def inject(self) -> None:
         config = self.arena.topology.config
@@ -56,7 +56,7 @@ class SlowConsumersFault(Fault[SlowConsumers]):
         begun = await asyncio.gather(
             *(_subscribe_and_stall(channel, next(chosen)) for channel in self._channels), return_exceptions=True
         )
-        self._begun = [client for client in begun if isinstance(client, _Subscribed)]
+        self._begun = [client for client in begun if isinstance(client, _OpenSubscription)]
         self.proof.evidence["began"] = len(self._begun)
         if not self._begun:
             raise NotAsPlanned(f"none of the slow consumers could subscribe: {begun[0]!r}")
@@ -72,7 +72,7 @@ class SlowConsumersFault(Fault[SlowConsumers]):
             await channel.close(grace=None)
 
 
-async def _subscribe_and_stall(channel: grpc.aio.Channel, partition: int) -> _Subscribed:
+async def _subscribe_and_stall(channel: grpc.aio.Channel, partition: int) -> _OpenSubscription:
     """Subscribe to a partition with unlimited credit, read one response, and leave the rest unread."""
     call = broker_pb2_grpc.BrokerStub(channel).Subscribe()  # type: ignore[call-arg]
     subscription = broker_pb2.Subscription(topic=TOPIC, partition=partition, offset=0)
@@ -81,7 +81,7 @@ async def _subscribe_and_stall(channel: grpc.aio.Channel, partition: int) -> _Su
         first = await call.read()
     if not isinstance(first, broker_pb2.SubscribeResponse):
         raise NotAsPlanned("the subscription ended before its first response")
-    return _Subscribed(call, partition, first.next_offset)
+    return _OpenSubscription(call, partition, first.next_offset)
 
 
 # -- workers of queues and groups --------------------------------------------------------------------------------------
@@ -112,7 +112,7 @@ class ClientProcessFault(Fault[StrikeT]):
     _toxics: tuple[Toxic, ...] = ()
 
     @classmethod
-    def available(cls, plan: StrikeT, means: Capabilities) -> str:
+    def unavailable_reason(cls, plan: StrikeT, means: Capabilities) -> str:
         return means.why_no_proxies if plan.manner == "cut" else ""
 
     @property
@@ -135,16 +135,18 @@ class ClientProcessFault(Fault[StrikeT]):
         elif self.plan.manner == "pause":
             for process in processes:
                 process.pause()
-            states = self.proof.evidence["states"] = await stopped(pids)
+            states = self.proof.evidence["states"] = await wait_until_stopped(pids)
             self.proof.fired = set(states.values()) == {"T"}
 
     async def _cut(self, names: Sequence[str]) -> None:
         proxies = proxies_of(self.arena)
-        self.means = Proxied.means
-        port, before = await answering(self.arena, names, pings=1)
-        self._toxics = owned(network.black_hole((name, way) for name in names for way in (network.UP, network.DOWN)))
+        self.means = ProxyFault.means
+        port, before = await probe_until_answered(self.arena, names, pings=1)
+        self._toxics = with_new_owner(
+            network.black_hole((name, way) for name in names for way in (network.UP, network.DOWN))
+        )
         await proxies.add(self._toxics)
-        during = await proxy_probe.look(port, silence_s(before), tls=self.arena.topology.tls)
+        during = await proxy_probe.probe_port(port, silence_s(before), tls=self.arena.topology.tls)
         self.proof.evidence |= {"before": asdict(before), "during": asdict(during)}
         self.proof.fired = before.answered_ms is not None and during.connected and during.answered_ms is None
 

@@ -21,7 +21,7 @@ from raftmq.config.default_paths import environment_without_overrides
 from raftmq.errors import ClusterTooOld, PreconditionFailed, RaftmqError, Unimplemented
 from raftmq.testing.chaos.fault_schema import Cut, DrainNode, Kill, LeaderStorm, MoveReplicas, Outlive, Twin
 from raftmq.testing.chaos.fault_targets import TOPIC, RunContext
-from raftmq.testing.chaos.faults.base import Fault, Layered, NotAsPlanned, until
+from raftmq.testing.chaos.faults.base import Fault, InNodeFault, NotAsPlanned, poll_until
 from raftmq.testing.chaos.faults.network import CutFault
 from raftmq.testing.chaos.faults.peer_messages import SilenceFault
 from raftmq.testing.chaos.faults.processes import KillFault
@@ -64,7 +64,7 @@ class TwinFault(Fault[Twin]):
                 env=environment_without_overrides(),
             )
         twin = self._process
-        await until(lambda: "disk opened" in self._log() or twin.poll() is not None, STARTS_SECONDS, every_s=0.1)
+        await poll_until(lambda: "disk opened" in self._log() or twin.poll() is not None, STARTS_SECONDS, every_s=0.1)
         self.proof.fired = "disk opened" in self._log() and twin.poll() is None
 
     async def heal(self) -> None:
@@ -142,19 +142,19 @@ class MoveReplicasFault(Fault[MoveReplicas]):
         factor = self.arena.topology.config.replication_factor
         while not self._stopping.is_set():
             turn += 1
-            await self._carry_out(self._begin(turn))
+            await self._run_operation(self._begin(turn))
             if self.plan.resize:
                 await self._resize(factor)
 
     async def _resize(self, factor: int) -> None:
         resize = partial(self.arena.admin.cluster.change_replication_factor, TOPIC)
-        self._resized += await self._carry_out(resize(factor + 1))
+        self._resized += await self._run_operation(resize(factor + 1))
         if self._ended.keys() & {ClusterTooOld.reason, Unimplemented.reason}:
             raise NotAsPlanned("the cluster's release cannot change a replication factor")
-        while not await self._carry_out(resize(factor)):  # the run must end with the original factor
+        while not await self._run_operation(resize(factor)):  # the run must end with the original factor
             pass
 
-    async def _carry_out(self, beginning: Awaitable[OperationDescription]) -> bool:
+    async def _run_operation(self, beginning: Awaitable[OperationDescription]) -> bool:
         """Start an operation, wait for its end, and return whether it succeeded."""
         try:
             ended = await self.arena.admin.cluster.wait((await beginning).operation_id, timeout_ms=OPERATION_MS)
@@ -207,7 +207,7 @@ class DrainNodeFault(Fault[DrainNode]):
         had = [r.topic for r in await cluster.list_replicas(node) if r.topic]
         self.confirm_role()
         self._drain = await cluster.drain_node(node)
-        drained = await self._done(self._drain)
+        drained = await self._wait_for_operation(self._drain)
         held = [r.topic for r in await cluster.list_replicas(node) if r.topic == TOPIC]
         self.proof.evidence |= {"drained": drained, "replicas_before": len(had), "replicas_left": len(held)}
         self.proof.fired = drained == "done" and bool(had) and not held
@@ -219,12 +219,12 @@ class DrainNodeFault(Fault[DrainNode]):
         if self._drain is not None and "drained" not in evidence:
             with suppress(PreconditionFailed):  # it has ended meanwhile
                 await cluster.cancel_operation(self._drain.operation_id)
-            evidence["drained"] = await self._done(self._drain)
+            evidence["drained"] = await self._wait_for_operation(self._drain)
         if evidence.get("drained") != "cancelled":
             for node in self.targets:
-                evidence["taken_back"] = await self._done(await cluster.add_node(node))
+                evidence["taken_back"] = await self._wait_for_operation(await cluster.add_node(node))
 
-    async def _done(self, operation: OperationDescription) -> str:
+    async def _wait_for_operation(self, operation: OperationDescription) -> str:
         ended = await self.arena.admin.cluster.wait(operation.operation_id, timeout_ms=OPERATION_MS)
         return ended.state
 
@@ -271,13 +271,13 @@ class OutliveFault(Fault[Outlive]):
         if self._outage is None:
             return
         (node,) = self.targets
-        begun = self._said(BEGUN)
-        done = self._said(DONE)
+        begun = self._count_in_log(BEGUN)
+        done = self._count_in_log(DONE)
         await self._outage.heal()
         self.proof.evidence["away"] = self._outage.proof.evidence
         interrupted = 0
         while interrupted < self.plan.interrupt and await self._wait_for_log(BEGUN, begun):
-            begun = self._said(BEGUN)
+            begun = self._count_in_log(BEGUN)
             await self.arena.processes.kill(node)
             interrupted += 1
             await self.arena.processes.start(node)
@@ -286,7 +286,7 @@ class OutliveFault(Fault[Outlive]):
         is_complete = "others_begin_at" in self.proof.evidence and interrupted == self.plan.interrupt
         self.proof.fired = self._outage.proof.fired and fetched > 0 and is_complete
 
-    def _said(self, words: str) -> int:
+    def _count_in_log(self, words: str) -> int:
         """Return how often `words` appears in the node's log since the run began."""
         return self.arena.processes.log_file(self.targets[0]).read_text(errors="replace").count(words)
 
@@ -295,11 +295,11 @@ class OutliveFault(Fault[Outlive]):
 
         Returns the number of additional occurrences, or 0 on timeout.
         """
-        await until(lambda: self._said(words) > before, FETCHED_SECONDS, every_s=0.05)
-        return self._said(words) - before
+        await poll_until(lambda: self._count_in_log(words) > before, FETCHED_SECONDS, every_s=0.05)
+        return self._count_in_log(words) - before
 
 
-class LayeredOutliveFault(OutliveFault, Layered[Outlive]):
+class LayeredOutliveFault(OutliveFault, InNodeFault[Outlive]):
     """Cuts off a node until it needs a snapshot, by dropping peer messages inside the nodes, without proxies."""
 
 

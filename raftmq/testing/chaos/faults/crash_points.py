@@ -10,7 +10,7 @@ from abc import abstractmethod
 from raftmq.common.ids import NodeId
 from raftmq.testing.chaos import shim
 from raftmq.testing.chaos.fault_schema import Die
-from raftmq.testing.chaos.faults.base import Fault, Layered, NotAsPlanned, Shimmed, until
+from raftmq.testing.chaos.faults.base import Fault, InNodeFault, NotAsPlanned, PreloadFault, poll_until
 from raftmq.testing.chaos.node_faults import Count, Order, Write
 
 WRITES_SECONDS = 30.0
@@ -51,7 +51,7 @@ class _Death(Fault[Die]):
         """Cancel the pending crash of the node."""
 
 
-class DieFault(_Death, Shimmed[Die]):
+class DieFault(_Death, PreloadFault[Die]):
     """Kills a node during a disk write, or just before or after a sync, regardless of what is being written."""
 
     @property
@@ -77,7 +77,7 @@ class DieFault(_Death, Shimmed[Die]):
         self.arena.shims[node][self._cell] = 0
 
 
-class DieAtWriteFault(_Death, Layered[Die]):
+class DieAtWriteFault(_Death, InNodeFault[Die]):
     """Kills a node at a given kind of disk write. The crash stays pending if the node restarts before that write.
 
     The role of the target is the one that it has when the fault is armed, because some writes happen only after the
@@ -101,7 +101,7 @@ class DieAtWriteFault(_Death, Layered[Die]):
         before = cells[Count.DIED]
         cells[self._cell] = self.plan.count
         cells[Order.WRITE] = Write[_constant(self.plan.write)]
-        if not await until(lambda: cells[Count.DIED] != before, WRITES_SECONDS):
+        if not await poll_until(lambda: cells[Count.DIED] != before, WRITES_SECONDS):
             raise NotAsPlanned(f"node {node} made no '{self.plan.write}' write within {WRITES_SECONDS:.0f} s")
         is_gone = await self.has_ended(node)
         self.proof.evidence |= {

@@ -20,8 +20,8 @@ from raftmq.core.records.log_entry import CorruptEntry
 from raftmq.node.storage.segments.file_format import decode_index, index_bytes, split_rows
 from raftmq.testing.chaos import disk_mounts, shim
 from raftmq.testing.chaos.fault_schema import BitRot, Damage, DiskFull, FlipBit, PowerCut
-from raftmq.testing.chaos.faults.base import Fault, Mounted, NotAsPlanned, Shimmed, until
-from raftmq.testing.chaos.shim.power_loss import Synced
+from raftmq.testing.chaos.faults.base import Fault, MountFault, NotAsPlanned, PreloadFault, poll_until
+from raftmq.testing.chaos.shim.power_loss import SyncTable
 from raftmq.testing.cluster_launcher import Processes
 
 COMES_UP_SECONDS = 20.0
@@ -39,7 +39,7 @@ _PATTERNS = {
 }
 
 
-class DiskFullFault(Mounted[DiskFull]):
+class DiskFullFault(MountFault[DiskFull]):
     """Fills a node's file system. A node that gets ENOSPC stops, and is restarted when the fault is healed.
 
     The proof is that a write next to the node's files gets ENOSPC, or that no more than the planned space is free.
@@ -97,7 +97,7 @@ def _fill_up_to(path: Path, left: int) -> bool:
     return _free_bytes(path) <= left
 
 
-class PowerCutFault(Mounted[PowerCut]):
+class PowerCutFault(MountFault[PowerCut]):
     """Cuts the power of a node's file system.
 
     The proof is that of two files written just before, only the synced one survives.
@@ -182,7 +182,7 @@ class DamageFault(Fault[Damage]):
             return
         (node,) = self.targets
         await processes.start(node)
-        await until(lambda: processes.pid(node) is None or answering[node], COMES_UP_SECONDS)
+        await poll_until(lambda: processes.pid(node) is None or answering[node], COMES_UP_SECONDS)
         came_back = answering[node]
         self.proof.evidence["came_back"] = came_back
         self.proof.evidence["said_of_its_disk"] = _last_line(processes.log_file(node), "disk")
@@ -202,7 +202,9 @@ class BitRotFault(Fault[BitRot]):
         flipped = {}
         for turn, node in enumerate(self.targets):
             paths = sorted(self.arena.data_directory(node).rglob(_PATTERNS["segment"]))
-            flipped[str(node)] = sum([await asyncio.to_thread(_rot, path, turn, len(self.targets)) for path in paths])
+            flipped[str(node)] = sum(
+                [await asyncio.to_thread(_damage_record, path, turn, len(self.targets)) for path in paths]
+            )
         self.proof.evidence["records_damaged"] = flipped
         self.proof.fired = all(flipped.values())
 
@@ -210,7 +212,7 @@ class BitRotFault(Fault[BitRot]):
         """The nodes have to do that."""
 
 
-def _rot(path: Path, turn: int, turns: int) -> bool:
+def _damage_record(path: Path, turn: int, turns: int) -> bool:
     """Damage the first record whose log index leaves the remainder `turn`. Return whether the file has one."""
     with suppress(FileNotFoundError, CorruptEntry), path.open("r+b") as file:  # Its node may be changing it.
         content = file.read()
@@ -323,7 +325,7 @@ WRITES_SECONDS = 5.0
 """The time to wait for a write. A node under load writes many times a second."""
 
 
-class UnsyncedLossFault(Shimmed[PowerCut]):
+class UnsyncedLossFault(PreloadFault[PowerCut]):
     """Imitates a power cut by killing nodes and rolling back their unsynced data.
 
     The proof is that bytes were rolled back from the write-ahead log of at least one node, and that none were written
@@ -337,18 +339,18 @@ class UnsyncedLossFault(Shimmed[PowerCut]):
     async def inject(self) -> None:
         for node in self.choose_running():
             self.arena.shims[node][shim.SLOW_LOG_SYNC_US] = HOLD_SECONDS * 1_000_000
-        await until(lambda: any(map(self._is_behind, self.targets)), WRITES_SECONDS, every_s=0.01)
+        await poll_until(lambda: any(map(self._is_behind, self.targets)), WRITES_SECONDS, every_s=0.01)
         await self.kill_targets()
 
     def _is_behind(self, node: NodeId) -> bool:
-        unsynced = self._table(node).unsynced(self.arena.data_directory(node))
+        unsynced = self._table(node).unsynced_bytes(self.arena.data_directory(node))
         return any(path.suffix == ".log" for path in unsynced)
 
     async def heal(self) -> None:
         taken = {}
         for node in self.targets:
             self.arena.shims[node][shim.SLOW_LOG_SYNC_US] = 0
-            lost = await asyncio.to_thread(self._table(node).take_back, self.arena.data_directory(node))
+            lost = await asyncio.to_thread(self._table(node).roll_back_unsynced, self.arena.data_directory(node))
             logs = sum(count for path, count in lost.items() if path.suffix == ".log")
             taken[str(node)] = [logs, sum(lost.values()) - logs]
         not_kept = sum(self.arena.shims[node][shim.NOT_KEPT] for node in self.targets)
@@ -356,7 +358,7 @@ class UnsyncedLossFault(Shimmed[PowerCut]):
         self.proof.fired = any(logs > 0 for logs, _ in taken.values()) and not_kept == 0
         await self.start_ended()
 
-    def _table(self, node: NodeId) -> Synced:
+    def _table(self, node: NodeId) -> SyncTable:
         table = self.arena.shims[node].synced
         assert table is not None, "the engine enables sync tracking for faults that need it"
         return table

@@ -15,10 +15,10 @@ from raftmq.errors import RaftmqError
 from raftmq.testing.chaos import shim
 from raftmq.testing.chaos.fault_schema import ClockJump, ClockRate, DiskFull, ReadError, SlowRead, SlowSync, SyncError
 from raftmq.testing.chaos.fault_targets import TOPIC, Capabilities, RunContext
-from raftmq.testing.chaos.faults.base import NotAsPlanned, PlanT, Shimmed, until
+from raftmq.testing.chaos.faults.base import NotAsPlanned, PlanT, PreloadFault, poll_until
 
 
-class SyncErrorFault(Shimmed[SyncError]):
+class SyncErrorFault(PreloadFault[SyncError]):
     """Makes a node's syncs fail, and restarts the node when healed.
 
     The proof is that a sync failed. It is a violation if the node keeps running after that.
@@ -50,7 +50,7 @@ class SyncErrorFault(Shimmed[SyncError]):
 AdjustmentT = TypeVar("AdjustmentT", bound=SlowSync | ClockJump | ClockRate)
 
 
-class _Adjustment(Shimmed[AdjustmentT]):
+class _Adjustment(PreloadFault[AdjustmentT]):
     """A fault that sets a parameter of the LD_PRELOAD library, such as a sync delay. It took effect if the library
     applied the parameter in every target node."""
 
@@ -112,7 +112,7 @@ class ClockRateFault(_Adjustment[ClockRate]):
         return round((self.plan.rate - 1) * 1_000_000)
 
 
-class NoSpaceFault(Shimmed[DiskFull]):
+class NoSpaceFault(PreloadFault[DiskFull]):
     """Simulates a full disk without root access, by failing database writes with ENOSPC. The number of failed writes
     confirms that the fault took effect.
     """
@@ -120,8 +120,8 @@ class NoSpaceFault(Shimmed[DiskFull]):
     words = "disk full on node {plan.target}"
 
     @classmethod
-    def available(cls, plan: DiskFull, means: Capabilities) -> str:
-        return means.why_no_disks if plan.leave_bytes else super().available(plan, means)
+    def unavailable_reason(cls, plan: DiskFull, means: Capabilities) -> str:
+        return means.why_no_disks if plan.leave_bytes else super().unavailable_reason(plan, means)
 
     async def inject(self) -> None:
         (node,) = self.targets = self.choose()
@@ -150,14 +150,14 @@ READ_TIMEOUT_MS = 5_000
 ALL_READS = 2**62
 
 
-class _ReadFault(Shimmed[PlanT]):
+class _ReadFault(PreloadFault[PlanT]):
     async def _restart_process(self, node: NodeId) -> None:
         """Restart the node with empty caches, and make it the leader of as many partitions as possible."""
         processes = self.arena.processes
         await self.kill_targets()
         await processes.start(node)
         await processes.wait_ready([node], timeout=READY_SECONDS)
-        self.proof.evidence["partitions_led"] = await _lead(self.arena, node)
+        self.proof.evidence["partitions_led"] = await _transfer_leaderships_to(self.arena, node)
 
     async def heal(self) -> None:
         for node in self.targets:
@@ -181,7 +181,7 @@ class ReadErrorFault(_ReadFault[ReadError]):
             cells[shim.FAIL_READS] = self.plan.count
             await processes.start(node)
             # Wait until the node has hit its errors and still responds, or has exited.
-            await until(
+            await poll_until(
                 lambda: (
                     processes.pid(node) is None
                     or (cells[shim.READS_FAILED] >= before + self.plan.count and self.arena.observer.answering[node])
@@ -220,7 +220,7 @@ class SlowReadFault(_ReadFault[SlowRead]):
         self.proof.fired = cells[shim.READS_SLOWED] > before
 
 
-async def _lead(arena: RunContext, node: NodeId) -> int:
+async def _transfer_leaderships_to(arena: RunContext, node: NodeId) -> int:
     """Transfer the workload's partitions to a node, and return how many it leads, which is at least one."""
     deadline = asyncio.get_running_loop().time() + LEADS_SECONDS
     partitions = [partition.partition for partition in (await arena.admin.admin.describe_topic(TOPIC)).partitions]

@@ -18,7 +18,7 @@ from raftmq.common.ids import NodeId
 from raftmq.testing.chaos.fault_schema import Cut, Disturb, Packets
 from raftmq.testing.chaos.fault_targets import RunContext
 from raftmq.testing.chaos.faults import proxy_probe
-from raftmq.testing.chaos.faults.base import Fault, NotAsPlanned, Proxied
+from raftmq.testing.chaos.faults.base import Fault, NotAsPlanned, ProxyFault
 from raftmq.testing.chaos.proxies import HOLD, Proxies, Stream, Toxic
 from raftmq.testing.chaos.topology import PROTOCOLS, link
 from raftmq.testing.chaos.wait_limits import Disruption
@@ -56,7 +56,7 @@ def disturbance(plan: Disturb, where: str) -> str:
     return f"{plan.toxic} on links {links} ({attributes})"
 
 
-def silences(plan: Cut, target: int, peers: Sequence[int]) -> list[tuple[int, int]]:
+def silenced_links(plan: Cut, target: int, peers: Sequence[int]) -> list[tuple[int, int]]:
     """Return the pairs (sender, receiver) between which nothing arrives while `target` is cut off."""
     if plan.shape == "clients":
         return []
@@ -64,7 +64,7 @@ def silences(plan: Cut, target: int, peers: Sequence[int]) -> list[tuple[int, in
         return [(target, peer) for peer in peers]
     if plan.shape == "deaf":
         return [(peer, target) for peer in peers]
-    apart = _apart(plan.shape, [target, *peers])
+    apart = _separated_pairs(plan.shape, [target, *peers])
     return apart + [(b, a) for a, b in apart]
 
 
@@ -74,7 +74,7 @@ def derive_disruption(silent: Sequence[tuple[int, int]]) -> Disruption | None:
     return Disruption(nodes=[], links=links) if links else None
 
 
-def _apart(shape: str, nodes: Sequence[int]) -> list[tuple[int, int]]:
+def _separated_pairs(shape: str, nodes: Sequence[int]) -> list[tuple[int, int]]:
     """Return the pairs of nodes that a network partition of this `shape` separates. ``nodes[0]`` is the target."""
     count = len(nodes)
     if shape == "isolate":
@@ -97,12 +97,12 @@ def directions(plan: Cut, target: int, peers: Sequence[int]) -> list[Direction]:
         return [(link("clients", target), UP), (link("clients", target), DOWN)]
     return [
         way
-        for speaker, listener in silences(plan, target, peers)
+        for speaker, listener in silenced_links(plan, target, peers)
         for way in ((link(speaker, listener), UP), (link(listener, speaker), DOWN))
     ]
 
 
-def cutting(plan: Cut, target: int, peers: Sequence[int]) -> list[Toxic]:
+def cut_toxics(plan: Cut, target: int, peers: Sequence[int]) -> list[Toxic]:
     """Return the Toxiproxy toxics that cut the links by discarding or buffering data, while connections stay open."""
     ways = directions(plan, target, peers)
     return black_hole(ways) if plan.manner == "black-hole" else [Toxic(proxy, HOLD, way, {}) for proxy, way in ways]
@@ -113,17 +113,17 @@ def black_hole(ways: Iterable[Direction]) -> list[Toxic]:
     return [Toxic(proxy, "timeout", stream, {"timeout": 0}) for proxy, stream in ways]
 
 
-def disturbed(plan: Disturb, target: int, nodes: Sequence[int]) -> list[tuple[int, int]]:
+def disturbed_links(plan: Disturb, target: int, nodes: Sequence[int]) -> list[tuple[int, int]]:
     """Return the directed links between nodes, as (source, destination), that a ``disturb`` fault degrades."""
     return [(i, j) for i, j in permutations(nodes, 2) if plan.links == "peers" or target in (i, j)]
 
 
-def disturbing(plan: Disturb, target: int, nodes: Sequence[int]) -> list[Toxic]:
+def disturbance_toxics(plan: Disturb, target: int, nodes: Sequence[int]) -> list[Toxic]:
     """Return the toxics for both directions of the affected links."""
     if plan.links == "clients":
         names = [link("clients", node) for node in nodes]
     else:
-        names = [link(*pair) for pair in disturbed(plan, target, nodes)]
+        names = [link(*pair) for pair in disturbed_links(plan, target, nodes)]
     return [Toxic(name, plan.toxic, stream, plan.attributes) for name in names for stream in (UP, DOWN)]
 
 
@@ -146,7 +146,7 @@ PINGS = 2_000
 _owners = itertools.count(1)
 
 
-def owned(toxics: Iterable[Toxic]) -> tuple[Toxic, ...]:
+def with_new_owner(toxics: Iterable[Toxic]) -> tuple[Toxic, ...]:
     owner = next(_owners)
     return tuple(toxic._replace(owner=owner) for toxic in toxics)
 
@@ -162,21 +162,23 @@ def proxies_of(arena: RunContext) -> Proxies:
     return arena.proxies
 
 
-async def answering(arena: RunContext, names: Iterable[str], *, pings: int) -> tuple[int, proxy_probe.Seen]:
+async def probe_until_answered(
+    arena: RunContext, names: Iterable[str], *, pings: int
+) -> tuple[int, proxy_probe.ProbeObservation]:
     """Probe the named proxies until a node responds through one. Return the port and the result of the last probe."""
     port = 0
-    seen = proxy_probe.Seen()
+    seen = proxy_probe.ProbeObservation()
     grpc_links = [name for name in dict.fromkeys(names) if name.partition("-")[0] not in PROTOCOLS]
     for name in grpc_links:
         port = proxies_of(arena).listen[name]
         seconds = max(LOOK_SECONDS, FIND_SECONDS / len(grpc_links))
-        seen = await proxy_probe.look(port, seconds, pings=pings, tls=arena.topology.tls)
+        seen = await proxy_probe.probe_port(port, seconds, pings=pings, tls=arena.topology.tls)
         if seen.answered_ms is not None:
             break
     return port, seen
 
 
-def silence_s(before: proxy_probe.Seen) -> float:
+def silence_s(before: proxy_probe.ProbeObservation) -> float:
     """Return how long a link must be silent to prove a fault, rather than the slowness that it showed `before`."""
     return max(LOOK_SECONDS, 2 * (before.done_ms or before.answered_ms or 0) / 1000)
 
@@ -189,10 +191,10 @@ def choose(fault: Fault[Cut] | Fault[Packets]) -> tuple[NodeId, list[NodeId]]:
     return target, peers
 
 
-class CutFault(Proxied[Cut]):
+class CutFault(ProxyFault[Cut]):
     _toxics: tuple[Toxic, ...] = ()
     _disabled: tuple[str, ...] = ()
-    _held: asyncio.Task[proxy_probe.Seen] | None = None
+    _held: asyncio.Task[proxy_probe.ProbeObservation] | None = None
 
     @property
     def title(self) -> str:
@@ -203,25 +205,27 @@ class CutFault(Proxied[Cut]):
         tls = self.arena.topology.tls
         self.is_punctual = self.plan.manner != "hold"  # releasing held data takes seconds for each dead connection
         target, peers = choose(self)
-        self.disruption = derive_disruption(silences(self.plan, target, peers))
+        self.disruption = derive_disruption(silenced_links(self.plan, target, peers))
         ways = [
             (proxy, stream)
             for name, stream in directions(self.plan, target, peers)
             for proxy in self.arena.topology.with_protocols([name])
         ]
         self.proof.evidence["links"] = [f"{proxy} {stream}" for proxy, stream in ways]
-        port, before = await answering(self.arena, [proxy for proxy, _ in ways], pings=1)
+        port, before = await probe_until_answered(self.arena, [proxy for proxy, _ in ways], pings=1)
         if self.plan.manner == "refuse":
             self._disabled = tuple(sorted({proxy for proxy, _ in ways}))
             await proxies.enable(self._disabled, False)
         else:
-            self._toxics = owned(_on_all_protocols(self.arena, cutting(self.plan, target, peers)))
+            self._toxics = with_new_owner(_on_all_protocols(self.arena, cut_toxics(self.plan, target, peers)))
             await proxies.add(self._toxics)
         self.confirm_role()
-        during = await proxy_probe.look(port, silence_s(before), tls=tls)
+        during = await proxy_probe.probe_port(port, silence_s(before), tls=tls)
         met = during.ended == "refused" if self._disabled else during.connected and during.answered_ms is None
         if self.plan.manner == "hold":
-            self._held = asyncio.create_task(proxy_probe.look(port, self.plan.lasts + AFTER_HEAL_SECONDS, tls=tls))
+            self._held = asyncio.create_task(
+                proxy_probe.probe_port(port, self.plan.lasts + AFTER_HEAL_SECONDS, tls=tls)
+            )
         self.proof.evidence |= {"before": asdict(before), "during": asdict(during)}
         self.proof.fired = before.answered_ms is not None and met
 
@@ -236,7 +240,7 @@ class CutFault(Proxied[Cut]):
             self.proof.fired = self.proof.fired and later.answered_ms is not None
 
 
-class DisturbFault(Proxied[Disturb]):
+class DisturbFault(ProxyFault[Disturb]):
     _toxics: tuple[Toxic, ...] = ()
 
     @property
@@ -247,26 +251,28 @@ class DisturbFault(Proxied[Disturb]):
         proxies = proxies_of(self.arena)
         tls = self.arena.topology.tls
         (target,) = self.targets = self.choose()
-        self._toxics = owned(_on_all_protocols(self.arena, disturbing(self.plan, target, self.arena.nodes)))
+        self._toxics = with_new_owner(
+            _on_all_protocols(self.arena, disturbance_toxics(self.plan, target, self.arena.nodes))
+        )
         if self.plan.toxic == "slow_close":
             await self._slow_to_close(proxies)
             return
         pings = 1 if self.plan.toxic == "latency" else PINGS
-        port, before = await answering(self.arena, [toxic.proxy for toxic in self._toxics], pings=pings)
+        port, before = await probe_until_answered(self.arena, [toxic.proxy for toxic in self._toxics], pings=pings)
         if before.done_ms and self.plan.toxic in ("latency", "bandwidth"):  # one slow probe must not hide the effect
-            again = await proxy_probe.look(port, before.done_ms / 1000, pings=pings, tls=tls)
+            again = await proxy_probe.probe_port(port, before.done_ms / 1000, pings=pings, tls=tls)
             before = again if again.pongs == pings else before
         await proxies.add(self._toxics)
         self.confirm_role()
-        during = await proxy_probe.look(port, silence_s(before), pings=pings, tls=tls)
-        present = await proxies.present(self._toxics[0].proxy)
+        during = await proxy_probe.probe_port(port, silence_s(before), pings=pings, tls=tls)
+        present = await proxies.active_toxics(self._toxics[0].proxy)
         self.proof.evidence |= {"before": asdict(before), "during": asdict(during), "server": present}
         self.proof.fired = bool(present) and before.answered_ms is not None and self._shows_effect(before, during)
 
     async def _slow_to_close(self, proxies: Proxies) -> None:
         """Probe a toxic that only delays closing: close a connection, and measure when the other side closes it."""
         tls = self.arena.topology.tls
-        port, seen = await answering(self.arena, [toxic.proxy for toxic in self._toxics], pings=1)
+        port, seen = await probe_until_answered(self.arena, [toxic.proxy for toxic in self._toxics], pings=1)
         before = await proxy_probe.closing_ms(port, silence_s(seen), tls=tls)
         await proxies.add(self._toxics)
         self.confirm_role()
@@ -275,7 +281,7 @@ class DisturbFault(Proxied[Disturb]):
         self.proof.evidence |= {"closed_before_ms": before, "closed_during_ms": during}
         self.proof.fired = before is not None and before < delay_ms <= (delay_ms if during is None else during)
 
-    def _shows_effect(self, before: proxy_probe.Seen, during: proxy_probe.Seen) -> bool:
+    def _shows_effect(self, before: proxy_probe.ProbeObservation, during: proxy_probe.ProbeObservation) -> bool:
         """Return whether a probe of the link shows the effect that this type of toxic should have.
 
         A delay that should be smaller than the probe's earlier time cannot be told from noise, so it never counts.

@@ -54,7 +54,7 @@ class PacketsFault(Fault[Packets]):
     _table = ""
 
     @classmethod
-    def available(cls, plan: Packets, means: Capabilities) -> str:
+    def unavailable_reason(cls, plan: Packets, means: Capabilities) -> str:
         return means.why_no_packets
 
     @property

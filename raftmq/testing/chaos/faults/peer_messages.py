@@ -11,13 +11,13 @@ from raftmq.common.ids import NodeId
 from raftmq.testing.chaos.fault_schema import Cut, Disturb, Messages
 from raftmq.testing.chaos.fault_targets import Capabilities
 from raftmq.testing.chaos.faults import network
-from raftmq.testing.chaos.faults.base import Layered, PlanT, named
+from raftmq.testing.chaos.faults.base import InNodeFault, PlanT, format_nodes
 from raftmq.testing.chaos.node_faults import Count, Order
 
 NOT_BY_MESSAGES = "this fault needs Toxiproxy: {why_no_proxies}"
 
 
-class _Counted(Layered[PlanT]):
+class _Counted(InNodeFault[PlanT]):
     _pairs: tuple[tuple[int, int], ...] = ()
     """The affected pairs of sender and receiver."""
 
@@ -61,7 +61,7 @@ class SilenceFault(_Counted[Cut]):
     """Cuts links without proxies. The connections stay open, and incoming peer messages are dropped or buffered."""
 
     @classmethod
-    def available(cls, plan: Cut, means: Capabilities) -> str:
+    def unavailable_reason(cls, plan: Cut, means: Capabilities) -> str:
         is_link = plan.shape == "clients" or plan.manner == "refuse"
         return NOT_BY_MESSAGES.format(why_no_proxies=means.why_no_proxies) if is_link else ""
 
@@ -73,7 +73,7 @@ class SilenceFault(_Counted[Cut]):
         target, peers = network.choose(self)
         self._counted = Count.HELD if self.plan.manner == "hold" else Count.DROPPED
         self._before = self._count(self._counted)
-        self._pairs = tuple(network.silences(self.plan, target, peers))
+        self._pairs = tuple(network.silenced_links(self.plan, target, peers))
         # Keepalives pass this layer, so the nodes would neither relay around a partial cut nor notice a one-way cut.
         if self.plan.shape in ("isolate", "halves"):
             self.disruption = network.derive_disruption(self._pairs)
@@ -98,19 +98,21 @@ class LateFault(_Counted[Disturb]):
     """Adds latency without proxies."""
 
     @classmethod
-    def available(cls, plan: Disturb, means: Capabilities) -> str:
+    def unavailable_reason(cls, plan: Disturb, means: Capabilities) -> str:
         is_link = plan.toxic != "latency" or plan.links == "clients"
         return NOT_BY_MESSAGES.format(why_no_proxies=means.why_no_proxies) if is_link else ""
 
     @property
     def title(self) -> str:
         slow = sorted({node for pair in self._pairs for node in pair})
-        return f"delay messages by {self.plan.attributes.get('latency', 0)} ms on {named(slow) or self.plan.links}"
+        return (
+            f"delay messages by {self.plan.attributes.get('latency', 0)} ms on {format_nodes(slow) or self.plan.links}"
+        )
 
     async def inject(self) -> None:
         (target,) = self.choose()
         self._before = self._count(Count.DELAYED)
-        self._pairs = tuple(network.disturbed(self.plan, target, self.arena.nodes))
+        self._pairs = tuple(network.disturbed_links(self.plan, target, self.arena.nodes))
         for speaker, listener in self._pairs:
             cells = self.arena.frames[NodeId(listener)]
             cells[Order.DELAY_MS] = self.plan.attributes.get("latency", 0)

@@ -21,7 +21,7 @@ from typing import Any
 from raftmq.common.ids import NodeId
 from raftmq.testing.chaos.fault_schema import Kill, Pause, RollingRestart, Starve
 from raftmq.testing.chaos.fault_targets import Capabilities
-from raftmq.testing.chaos.faults.base import Fault, until
+from raftmq.testing.chaos.faults.base import Fault, poll_until
 from raftmq.testing.chaos.wait_limits import Disruption
 from raftmq.testing.cluster_launcher import Processes
 
@@ -54,7 +54,9 @@ class PauseFault(Fault[Pause]):
         chosen = self.choose_running()
         for node in chosen:
             self.arena.processes.pause(node)
-        states = self.proof.evidence["states"] = await stopped({str(node): pid for node, pid in chosen.items()})
+        states = self.proof.evidence["states"] = await wait_until_stopped(
+            {str(node): pid for node, pid in chosen.items()}
+        )
         self.confirm_role_at_stop()
         self.proof.fired = set(states.values()) == {"T"}
 
@@ -69,13 +71,13 @@ def are_gone(pids: Iterable[int | None]) -> bool:
     return all(pid is not None and not _state(pid).isalpha() for pid in pids)
 
 
-async def stopped(pids: Mapping[str, int | None]) -> dict[str, str]:
+async def wait_until_stopped(pids: Mapping[str, int | None]) -> dict[str, str]:
     """Return the states of processes that were sent SIGSTOP, by name, waiting up to a second for each to be "T"."""
 
     def states() -> dict[str, str]:
         return {name: _state(pid) for name, pid in pids.items()}
 
-    await until(lambda: set(states().values()) == {"T"}, 1.0)
+    await poll_until(lambda: set(states().values()) == {"T"}, 1.0)
     return states()
 
 
@@ -126,7 +128,7 @@ async def restart_gracefully(processes: Processes, node: NodeId) -> dict[str, An
     before = processes.pid(node)
     by_itself = await processes.stop(node)
     status = processes.exit_status(node)
-    led, kept = handed_over(processes.log_file(node).read_text(errors="replace"))
+    led, kept = handover_counts(processes.log_file(node).read_text(errors="replace"))
     await processes.start(node)
     # The checks report a cluster that does not settle in time.
     with suppress(Exception):
@@ -142,7 +144,7 @@ async def restart_gracefully(processes: Processes, node: NodeId) -> dict[str, An
     }
 
 
-def handed_over(log: str) -> tuple[int, int]:
+def handover_counts(log: str) -> tuple[int, int]:
     """Return how many Raft groups a stopped node was leader of at SIGTERM, and how many it was still leader of at exit.
 
     Without a SIGTERM in the log, all groups that it led are counted.
@@ -182,7 +184,7 @@ class StarveFault(Fault[Starve]):
         self._began = 0.0
 
     @classmethod
-    def available(cls, plan: Starve, means: Capabilities) -> str:
+    def unavailable_reason(cls, plan: Starve, means: Capabilities) -> str:
         if plan.manner == "hogs" and len(os.sched_getaffinity(0)) < 2:
             return "this machine has only one CPU, so CPU hogs would starve all nodes and the experiment itself"
         return ""

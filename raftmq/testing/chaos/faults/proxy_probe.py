@@ -21,7 +21,7 @@ PONG = b"\x00\x00\x08\x06\x01\x00\x00\x00\x00" + bytes(8)
 
 
 @dataclass(slots=True)
-class Seen:
+class ProbeObservation:
     """The result of a probe. Times are milliseconds from the start of the connection attempt."""
 
     connected: bool = False
@@ -77,7 +77,7 @@ class _Connection:
         while data := await self._receive():
             if self._secured is None:
                 return data
-            if plain := _decrypted(self._secured):
+            if plain := _read_decrypted(self._secured):
                 return plain
         return b""
 
@@ -90,7 +90,7 @@ class _Connection:
         return data
 
 
-def _decrypted(secured: ssl.SSLObject) -> bytes:
+def _read_decrypted(secured: ssl.SSLObject) -> bytes:
     """Return all bytes that can be decrypted so far."""
     plain = b""
     with suppress(ssl.SSLWantReadError, ssl.SSLZeroReturnError):
@@ -99,14 +99,14 @@ def _decrypted(secured: ssl.SSLObject) -> bytes:
     return plain
 
 
-async def look(port: int, seconds: float, *, pings: int = 1, tls: Path | None = None) -> Seen:
+async def probe_port(port: int, seconds: float, *, pings: int = 1, tls: Path | None = None) -> ProbeObservation:
     """Probe a loopback port by connecting and sending HTTP/2 pings, and return what was observed.
 
     Returns when all are answered, the connection ends, or `seconds` pass.
     """
     loop = asyncio.get_running_loop()
     began = loop.time()
-    seen = Seen()
+    seen = ProbeObservation()
 
     def elapsed_ms() -> int:
         return max(1, round((loop.time() - began) * 1000))

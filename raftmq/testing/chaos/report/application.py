@@ -21,7 +21,7 @@ def progress(history: History, step_us: int) -> list[charts.Bucket]:
     buckets = [charts.Bucket() for _ in range(history.end // step_us + 1)]
     for samples in history.progress.values():
         for before, after in pairwise(samples):
-            buckets[after.time // step_us].acknowledged += max(0, after.processed - before.processed)
+            buckets[after.time // step_us].acknowledged += max(0, after.processed_count - before.processed_count)
     return buckets
 
 

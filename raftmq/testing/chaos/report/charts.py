@@ -10,7 +10,7 @@ from itertools import pairwise
 from typing import NamedTuple
 
 from raftmq.testing import statistics
-from raftmq.testing.charts import ceiling
+from raftmq.testing.charts import round_up_axis_limit
 from raftmq.testing.history.history import NEVER, History, Outcome, Window
 from raftmq.testing.history.properties import availability
 
@@ -132,14 +132,14 @@ def svg(height: int, label: str, body: Sequence[str]) -> str:
 
 def background(axis: Axis, windows: Sequence[Window], plot: int) -> list[str]:
     """Draw the fault periods and the time axis of a chart whose plot is `plot` pixels high."""
-    return [*_shades(axis, windows, plot), *_time_axis(axis, plot, plot + AXIS_HEIGHT)]
+    return [*_draw_fault_periods(axis, windows, plot), *_time_axis(axis, plot, plot + AXIS_HEIGHT)]
 
 
 def lane_label(name: str, top: int) -> str:
     return f'<text class="tick" x="{LEFT - 8}" y="{top + 15}" text-anchor="end">{escape(name)}</text>'
 
 
-def _shades(axis: Axis, windows: Sequence[Window], height: int) -> list[str]:
+def _draw_fault_periods(axis: Axis, windows: Sequence[Window], height: int) -> list[str]:
     """Draw the periods with an active fault as a shaded background."""
     return [
         f'<rect class="fault" x="{axis.x(w.injected)}" y="0" '
@@ -149,7 +149,7 @@ def _shades(axis: Axis, windows: Sequence[Window], height: int) -> list[str]:
     ]
 
 
-def _names(axis: Axis, windows: Sequence[Window]) -> list[str]:
+def _draw_fault_names(axis: Axis, windows: Sequence[Window]) -> list[str]:
     """Draw the names of the faults in two rows above their shading, omitting names that would overlap."""
     parts = []
     free = [0.0, 0.0]
@@ -176,7 +176,7 @@ def _time_axis(axis: Axis, top: int, height: int) -> list[str]:
     return parts
 
 
-def _path(points: Sequence[tuple[float, float] | None], css: str) -> str:
+def _draw_line(points: Sequence[tuple[float, float] | None], css: str) -> str:
     """Draw a line with gaps where there is no data. An isolated point becomes a dot."""
     pieces: list[list[tuple[float, float]]] = [[]]
     for point in points:
@@ -200,13 +200,13 @@ def throughput(axis: Axis, buckets: Sequence[Bucket], step_us: int, windows: Seq
     height = 184
     per_second = 1e6 / step_us
     top = max((b.acknowledged + b.failed + b.unknown for b in buckets), default=1) * per_second or 1
-    top = ceiling(top)
+    top = round_up_axis_limit(top)
     parts = background(axis, windows, plot)
     for share in (0.0, 0.5, 1.0):
         y = plot - share * (plot - HEAD)
         parts.append(f'<line class="grid" x1="{LEFT}" y1="{y:.1f}" x2="{LEFT + PLOT}" y2="{y:.1f}"/>')
         parts.append(f'<text class="tick" x="{LEFT - 8}" y="{y + 4:.1f}" text-anchor="end">{top * share:,g}/s</text>')
-    parts += _names(axis, windows)
+    parts += _draw_fault_names(axis, windows)
     width = max(1.0, PLOT * step_us / axis.end_us - 0.6)
     for position, bucket in enumerate(buckets):
         y = float(plot)
@@ -242,7 +242,7 @@ def latency(axis: Axis, buckets: Sequence[Bucket], step_us: int, windows: Sequen
         for position, bucket in enumerate(buckets):
             value = bucket.percentile(share)
             points.append(None if value is None else (axis.x((position + 0.5) * step_us), y(value)))
-        parts.append(_path(points, css))
+        parts.append(_draw_line(points, css))
     return svg(height, "latency over time", parts)
 
 
@@ -257,8 +257,8 @@ def lanes(axis: Axis, leaders: dict[str, list[Span]], gaps: dict[str, list[Span]
         shown = "controller" if name == "/0" else name
         parts.append(lane_label(shown, top))
         spans = leaders.get(name, ())
-        parts += [_unheard(axis, before, after, top) for before, after in silences(spans)]
-        parts += [_lead(axis, span, top) for span in spans]
+        parts += [_gap_rectangle(axis, before, after, top) for before, after in silences(spans)]
+        parts += [_draw_leadership(axis, span, top) for span in spans]
         parts += [
             f'<rect class="gap" x="{axis.x(gap.begin)}" y="{top + 18}" '
             f'width="{max(1.5, axis.x(gap.end) - axis.x(gap.begin)):.1f}" height="4">'
@@ -268,7 +268,7 @@ def lanes(axis: Axis, leaders: dict[str, list[Span]], gaps: dict[str, list[Span]
     return svg(height, "leaders over time", parts)
 
 
-def _lead(axis: Axis, span: Span, top: int) -> str:
+def _draw_leadership(axis: Axis, span: Span, top: int) -> str:
     width = max(1.5, axis.x(span.end) - axis.x(span.begin))
     label = (
         f'<text class="node-label" x="{axis.x(span.begin) + 4}" y="{top + 14}">{span.node}</text>' if width > 16 else ""
@@ -289,7 +289,7 @@ def silences(spans: Sequence[Span]) -> list[tuple[Span, Span]]:
     return [(a, b) for a, b in pairwise(spans) if (a.node, a.term) == (b.node, b.term)]
 
 
-def _unheard(axis: Axis, before: Span, after: Span, top: int) -> str:
+def _gap_rectangle(axis: Axis, before: Span, after: Span, top: int) -> str:
     begin = axis.x(before.end)
     end = axis.x(after.begin)
     return (

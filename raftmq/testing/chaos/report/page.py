@@ -10,7 +10,7 @@ from typing import Any
 from raftmq.testing.chaos.experiment import Experiment
 from raftmq.testing.chaos.fault_targets import TOPIC
 from raftmq.testing.chaos.report import application, charts, evidence
-from raftmq.testing.chaos.report.summary import MEANINGS, cause, sentences
+from raftmq.testing.chaos.report.summary import MEANINGS, cause, describe_statistics
 from raftmq.testing.chaos.verdict import PropertyResult, Verdict
 from raftmq.testing.history.history import History
 
@@ -23,16 +23,16 @@ EVIDENCE_SHOWN = 5
 
 def write(path: Path, experiment: Experiment, verdict: Verdict, events: History, *, seed: int) -> None:
     """Draw the report of a run into one file."""
-    body = [_head(experiment, verdict, seed)]
+    body = [_header_html(experiment, verdict, seed)]
     if events.events:
         body += [
-            _numbers(verdict),
-            _charts(events),
-            _properties(verdict),
-            _faults(verdict),
-            _resources(verdict.figures),
+            _figures_html(verdict),
+            _charts_html(events),
+            _properties_html(verdict),
+            _faults_html(verdict),
+            _resources_html(verdict.figures),
         ]
-    body.append(_again(experiment, seed, path))
+    body.append(_reproduction_html(experiment, seed, path))
     style = resources.files(__package__).joinpath("style.css").read_text(encoding="utf-8")
     path.write_text(
         '<!doctype html><html lang="en"><head><meta charset="utf-8">'
@@ -43,7 +43,7 @@ def write(path: Path, experiment: Experiment, verdict: Verdict, events: History,
     )
 
 
-def _head(experiment: Experiment, verdict: Verdict, seed: int) -> str:
+def _header_html(experiment: Experiment, verdict: Verdict, seed: int) -> str:
     cluster = experiment.cluster
     facts = (
         f"Nodes: {cluster.nodes}. Replicas per partition: {min(cluster.replicas, cluster.nodes)}. "
@@ -61,7 +61,7 @@ def _head(experiment: Experiment, verdict: Verdict, seed: int) -> str:
     )
 
 
-def _numbers(verdict: Verdict) -> str:
+def _figures_html(verdict: Verdict) -> str:
     figures = verdict.figures
     shown: list[tuple[str, str]] = []
     if figures["sent"]:
@@ -76,10 +76,10 @@ def _numbers(verdict: Verdict) -> str:
     shown += [(f"finished in {name}", f"{counts['done']:,}") for name, counts in figures.get("application", {}).items()]
     shown.append(("faults that took effect", f"{figures['faults_fired']:,}"))
     cells = "".join(f"<div><b>{value}</b><span>{escape(label)}</span></div>" for label, value in shown)
-    return f'<div class="numbers">{cells}</div><p class="soft">{escape(" ".join(sentences(figures)))}</p>'
+    return f'<div class="numbers">{cells}</div><p class="soft">{escape(" ".join(describe_statistics(figures)))}</p>'
 
 
-def _resources(figures: dict[str, Any]) -> str:
+def _resources_html(figures: dict[str, Any]) -> str:
     rows = "".join(
         f"<tr><td class='word'>node {escape(node)}</td>"
         + "".join(f"<td class='num'>{was:,} → {now:,}</td>" for was, now in zip(before, after, strict=True))
@@ -91,7 +91,7 @@ def _resources(figures: dict[str, Any]) -> str:
     return f'<h2>Resource usage</h2><table class="narrow">{head}{rows}</table>' if rows else ""
 
 
-def _charts(events: History) -> str:
+def _charts_html(events: History) -> str:
     step = max(SHORTEST_STEP_US, -(-events.end // STEPS))
     axis = charts.Axis(events.end)
     slices = charts.buckets(events, step)
@@ -110,10 +110,12 @@ def _charts(events: History) -> str:
     if len(events.sends):
         sections += [
             "<h2>Throughput</h2>",
-            _key(("--ok", "acknowledged"), ("--warn", "unknown outcome"), ("--bad", "failed"), ("--fault", "fault")),
+            _legend_html(
+                ("--ok", "acknowledged"), ("--warn", "unknown outcome"), ("--bad", "failed"), ("--fault", "fault")
+            ),
             _card(charts.throughput(axis, slices, step, windows)),
             "<h2>Acknowledgement latency</h2>",
-            _key(("--n1", "median"), ("--n2", "99th percentile"), ("--fault", "fault")),
+            _legend_html(("--n1", "median"), ("--n2", "99th percentile"), ("--fault", "fault")),
             _card(charts.latency(axis, slices, step, windows)),
         ]
         node_key += f'<i style="background:var(--bad)"></i>no acknowledgement for 1 s or more ({caption})'
@@ -121,7 +123,7 @@ def _charts(events: History) -> str:
         wide = max(step, PROGRESS_STEP_US)
         sections += [
             "<h2>Application throughput</h2>",
-            _key(("--ok", "messages finished, as counted by the broker"), ("--fault", "fault")),
+            _legend_html(("--ok", "messages finished, as counted by the broker"), ("--fault", "fault")),
             _card(charts.throughput(axis, application.progress(events, wide), wide, windows)),
         ]
     if events.process_events:
@@ -131,7 +133,7 @@ def _charts(events: History) -> str:
     return "".join(sections)
 
 
-def _key(*entries: tuple[str, str]) -> str:
+def _legend_html(*entries: tuple[str, str]) -> str:
     return '<p class="key">' + "".join(f'<i style="background:var({c})"></i>{text}' for c, text in entries) + "</p>"
 
 
@@ -139,15 +141,15 @@ def _card(content: str) -> str:
     return f'<div class="card">{content}</div>'
 
 
-def _properties(verdict: Verdict) -> str:
-    rows = "".join(_property(judged) for judged in verdict.judged)
+def _properties_html(verdict: Verdict) -> str:
+    rows = "".join(_property_html(judged) for judged in verdict.judged)
     return (
         "<h2>Properties</h2><table><tr><th>Property</th><th>Result</th>"
         f'<th style="text-align:right">Cases checked</th><th>Statement</th></tr>{rows}</table>'
     )
 
 
-def _property(judged: PropertyResult) -> str:
+def _property_html(judged: PropertyResult) -> str:
     css = judged.word if judged.word in ("violated", "holds") else "empty"
     listed = ""
     if judged.evidence:
@@ -161,7 +163,7 @@ def _property(judged: PropertyResult) -> str:
     )
 
 
-def _faults(verdict: Verdict) -> str:
+def _faults_html(verdict: Verdict) -> str:
     if not verdict.faults:
         return ""
     rows = "".join(
@@ -175,7 +177,7 @@ def _faults(verdict: Verdict) -> str:
     return f"<h2>Faults and their proofs</h2><table>{head}{rows}</table>"
 
 
-def _again(experiment: Experiment, seed: int, path: Path) -> str:
+def _reproduction_html(experiment: Experiment, seed: int, path: Path) -> str:
     return (
         f"<h2>Reproducing this run</h2><p>To repeat the same fault schedule, run {escape(experiment.name)} with "
         f"<code>--seed {seed}</code>. To check this history again, run "

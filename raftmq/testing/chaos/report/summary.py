@@ -28,7 +28,7 @@ def render(verdict: Verdict, folder: Path) -> RenderableType:
     parts: list[RenderableType] = [table for table in (_faults(verdict), _properties(verdict)) if table.row_count]
     figures = verdict.figures
     if figures:
-        parts += map(Text, sentences(figures))
+        parts += map(Text, describe_statistics(figures))
     parts.append(Text(f"{verdict.experiment}: {verdict.level.value}", style=STYLES[verdict.level]))
     parts += [Text(f"  {reason}") for reason in verdict.reasons]
     parts += [Text(f"  warning: {warning}", style="yellow") for warning in figures.get("warnings", ())]
@@ -40,7 +40,7 @@ def render(verdict: Verdict, folder: Path) -> RenderableType:
     return Group(*parts)
 
 
-def sentences(figures: dict[str, Any]) -> list[str]:
+def describe_statistics(figures: dict[str, Any]) -> list[str]:
     """Describe a run's statistics in sentences. Runs recorded by an earlier version may lack some statistics."""
     lines = []
     if figures["sent"]:
@@ -63,7 +63,7 @@ def sentences(figures: dict[str, Any]) -> list[str]:
     if elections := figures.get("elections"):
         counts = elections.values()
         most = f", at most {max(counts)} in one partition" if any(counts) else ""
-        lines.append(f"From the first fault on, the nodes' terms show {_counted(sum(counts), 'election')}{most}.")
+        lines.append(f"From the first fault on, the nodes' terms show {_format_count(sum(counts), 'election')}{most}.")
     for name, what in (("leader_after_heal_s", "a leader"), ("acknowledged_after_heal_s", "acknowledged a record")):
         if name in figures and figures[name] is None:
             lines.append(f"After the last fault, not every partition had {what} by the end of the run.")
@@ -85,8 +85,9 @@ def sentences(figures: dict[str, Any]) -> list[str]:
     if "restore_points" in (storage := figures.get("storage", {})):
         lines.append(
             f"Each node began with at least {storage['filled_bytes'] / 1e6:,.0f} MB, and {storage['bulk_records']:,} "
-            f"bulk records were acknowledged. The backup took {_counted(storage['restore_points'], 'restore point')} "
-            f"after the upgrade, and tiered topics had {sum(storage['tiered_bytes']) / 1e6:,.0f} MB in the bucket."
+            f"bulk records were acknowledged. The backup took "
+            f"{_format_count(storage['restore_points'], 'restore point')} after the upgrade, and tiered topics had "
+            f"{sum(storage['tiered_bytes']) / 1e6:,.0f} MB in the bucket."
         )
     if storage.get("joined_late"):
         lines.append("Tiered storage, the backup and the mirror only joined after the last upgrade.")
@@ -122,10 +123,10 @@ def _application(source: str, counts: dict[str, Any]) -> list[str]:
     lines = []
     if source.startswith("queue "):
         lines.append(
-            f"In {source}, the application acknowledged {_counted(counts['acknowledged'], 'message')}, and left "
-            f"{_counted(counts.get('dead_letters', 0), 'dead letter')}. Messages were redelivered after "
-            f"{_counted(counts['expired_leases'], 'expired lease')} and "
-            f"{_counted(counts['retries'], 'reported failure')}."
+            f"In {source}, the application acknowledged {_format_count(counts['acknowledged'], 'message')}, and left "
+            f"{_format_count(counts.get('dead_letters', 0), 'dead letter')}. Messages were redelivered after "
+            f"{_format_count(counts['expired_leases'], 'expired lease')} and "
+            f"{_format_count(counts['retries'], 'reported failure')}."
         )
     delays = counts["resumed_after_s"] if counts.get("processed", True) else []
     if None in delays:
@@ -139,7 +140,7 @@ def _application(source: str, counts: dict[str, Any]) -> list[str]:
     return lines
 
 
-def _counted(count: int, noun: str) -> str:
+def _format_count(count: int, noun: str) -> str:
     return f"{count:,} {noun}{'' if count == 1 else 's'}"
 
 

@@ -12,7 +12,7 @@ from importlib import resources
 from pathlib import Path
 
 from raftmq.testing.chaos.node_faults import SharedCounters
-from raftmq.testing.chaos.shim.power_loss import Synced
+from raftmq.testing.chaos.shim.power_loss import SyncTable
 
 FAIL_SYNCS, SLOW_SYNC_US, CLOCK_NS, FAIL_READS, SLOW_READ_US, DIE_BEFORE_SYNC, DIE_AFTER_SYNC, DIE_IN_WRITE = range(8)
 CLOCK_RATE_PPM = 8
@@ -47,7 +47,7 @@ class Shim(SharedCounters):
     def __init__(self, library: Path, path: Path, *, keeps_synced: bool = False) -> None:
         super().__init__(path, create=True)
         self._library = library
-        self.synced = Synced(path.with_suffix(".synced")) if keeps_synced else None
+        self.synced = SyncTable(path.with_suffix(".synced")) if keeps_synced else None
 
     @property
     def environment(self) -> tuple[str, ...]:

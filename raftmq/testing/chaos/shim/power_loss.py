@@ -29,13 +29,13 @@ class _Row(NamedTuple):
     syncs: int
 
 
-class _Kept(NamedTuple):
+class _OverwrittenRange(NamedTuple):
     syncs: int
     at: int
     bytes: bytes
 
 
-class Synced:
+class SyncTable:
     """Tracks how much of each of a node's files has been synced. The table is kept in a file, so it survives a kill."""
 
     def __init__(self, path: Path) -> None:
@@ -44,20 +44,20 @@ class Synced:
         with path.open("wb") as file:
             file.truncate(FILES * _ROW.size)
 
-    def unsynced(self, directory: Path) -> dict[Path, int]:
+    def unsynced_bytes(self, directory: Path) -> dict[Path, int]:
         """Return the number of bytes after the last sync in each file in `directory`.
 
         Overwritten bytes are not counted.
         """
         return {path: size - row.length for path, size, row in self._files(directory) if size > row.length}
 
-    def take_back(self, directory: Path) -> dict[Path, int]:
+    def roll_back_unsynced(self, directory: Path) -> dict[Path, int]:
         """Roll back the unsynced data in `directory`, and return the bytes lost by each file that lost any.
 
         The process must be dead.
         """
         lost: dict[Path, int] = {}
-        kept = self._kept()
+        kept = self._read_undo_log()
         for path, size, row in list(self._files(directory)):
             bytes_lost = max(0, size - row.length)
             if bytes_lost:
@@ -85,17 +85,17 @@ class Synced:
             if path.is_file() and row is not None and row.length >= 0 and not path.name.startswith(_NOT_THE_NODES):
                 yield path, status.st_size, row
 
-    def _kept(self) -> dict[int, list[_Kept]]:
+    def _read_undo_log(self) -> dict[int, list[_OverwrittenRange]]:
         """Read the undo log, and return the overwritten byte ranges by inode, in order.
 
         A truncated last record is ignored, because its write never happened.
         """
-        kept: dict[int, list[_Kept]] = defaultdict(list)
+        kept: dict[int, list[_OverwrittenRange]] = defaultdict(list)
         content = self._undo.read_bytes() if self._undo.exists() else b""
         at = 0
         while at + _ROW.size <= len(content):
             inode, syncs, offset, count = _ROW.unpack_from(content, at)
             at += _ROW.size + count
             if at <= len(content):
-                kept[inode].append(_Kept(syncs, offset, content[at - count : at]))
+                kept[inode].append(_OverwrittenRange(syncs, offset, content[at - count : at]))
         return kept

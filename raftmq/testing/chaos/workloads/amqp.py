@@ -89,12 +89,12 @@ class _Connection:
         self._connection: Any = AsyncioConnection(
             ConnectionParameters(*address, socket_timeout=CONNECT_S, stack_timeout=CONNECT_S),
             on_open_callback=self._opened.set_result,
-            on_open_error_callback=self._lose,
-            on_close_callback=self._lose,
+            on_open_error_callback=self._mark_lost,
+            on_close_callback=self._mark_lost,
             custom_ioloop=asyncio.get_running_loop(),
         )
 
-    def _lose(self, _what: object, why: object) -> None:
+    def _mark_lost(self, _what: object, why: object) -> None:
         if not self._lost.done():
             self._lost.set_result(why)
 
@@ -103,7 +103,7 @@ class _Connection:
 
         if isinstance(why, ChannelClosedByClient):
             self._closed.set_result(None)
-        self._lose(channel, why)
+        self._mark_lost(channel, why)
 
     def check(self) -> None:
         """Raise _Lost if the connection or its channel is gone."""
@@ -150,7 +150,7 @@ class _Program:
     rng: random.Random
 
     @asynccontextmanager
-    async def _connected(self) -> AsyncIterator[_Connection]:
+    async def _connect(self) -> AsyncIterator[_Connection]:
         """Yield a connection to this client's node. Raises _Lost if it fails."""
         line = _Connection(self.node.address)
         try:
@@ -168,7 +168,7 @@ class _Program:
     def _end_of_life(self) -> float:
         return asyncio.get_running_loop().time() + self.plan.life_ms / 1000 * self.rng.uniform(0.5, 1.5)
 
-    async def _lost(self, name: str, error: _Lost) -> None:
+    async def _on_connection_lost(self, name: str, error: _Lost) -> None:
         self.load.recorder.write("died", client=name, error="CONNECTION_LOST", message=str(error)[:200])
         self.node.move_on()
         await asyncio.sleep(BACK_OFF_S)
@@ -178,15 +178,15 @@ class _Publisher(_Program):
     """A publisher. Each connection counts as a new client, because AMQP guarantees order only within a channel."""
 
     async def run(self) -> None:
-        for name in self.load.lives(self.name):
+        for name in self.load.producer_names(self.name):
             unconfirmed: dict[int, int] = {}
             try:
-                async with self._connected() as line:
+                async with self._connect() as line:
                     await self._publish(line, name, unconfirmed)
             except _Lost as error:
                 while unconfirmed:
                     self.load.recorder.settle("send", unconfirmed.popitem()[1], "info", error="CONNECTION_LOST")
-                await self._lost(name, error)
+                await self._on_connection_lost(name, error)
 
     async def _publish(self, line: _Connection, name: str, unconfirmed: dict[int, int]) -> None:
         """Publish messages. `unconfirmed` maps their sequence numbers to their operations."""
@@ -195,7 +195,7 @@ class _Publisher(_Program):
         load = self.load
         recorder = self.load.recorder
 
-        def confirmed(frame: Any) -> None:
+        def on_confirm(frame: Any) -> None:
             confirmation = frame.method
             tags = (
                 [tag for tag in unconfirmed if tag <= confirmation.delivery_tag]
@@ -208,7 +208,7 @@ class _Publisher(_Program):
                 else:
                     recorder.settle("send", unconfirmed.pop(tag), "info", error="NACK")
 
-        await line.ask(line.channel.confirm_delivery, confirmed)
+        await line.ask(line.channel.confirm_delivery, on_confirm)
         tags, ends, persistent = itertools.count(1), self._end_of_life(), BasicProperties(delivery_mode=2)
         async for count in load.batches_due(self.plan.rate / self.plan.publishers):
             line.check()
@@ -228,10 +228,10 @@ class _Consumer(_Program):
     async def run(self) -> None:
         while True:
             try:
-                async with self._connected() as line:
+                async with self._connect() as line:
                     await self._consume(line)
             except _Lost as error:
-                await self._lost(self.name, error)
+                await self._on_connection_lost(self.name, error)
 
     async def _consume(self, line: _Connection) -> None:
         load = self.load
@@ -239,7 +239,7 @@ class _Consumer(_Program):
         held: list[_Held] = []
         with load.attempt(self.name):
             await line.ask(line.channel.basic_qos, prefetch_count=self.plan.prefetch)
-            await line.ask(line.channel.basic_consume, load.topic, lambda _, *message: self._take(held, *message))
+            await line.ask(line.channel.basic_consume, load.topic, lambda _, *message: self._on_message(held, *message))
         is_last = False
         while not is_last:
             await asyncio.sleep(TICK_S if load.stopping.is_set() else HOLD_S)
@@ -256,7 +256,7 @@ class _Consumer(_Program):
                 for op in operations:
                     load.recorder.settle("verdict", op, outcome)
 
-    def _take(self, held: list[_Held], delivery: Any, properties: Any, body: bytes) -> None:
+    def _on_message(self, held: list[_Held], delivery: Any, properties: Any, body: bytes) -> None:
         recorder = self.load.recorder
         value = decode(body)
         attempt = (properties.headers or {}).get("x-delivery-count", 0) + 1

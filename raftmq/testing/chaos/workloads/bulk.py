@@ -76,19 +76,19 @@ class BulkTopic:
                         for _ in range(count):
                             await self._send(producer, _BATCH)
             except RaftmqError as error:
-                await load.client_died(TOPIC, error)
+                await load.record_client_death(TOPIC, error)
 
     async def _send(self, producer: Producer, records: int) -> None:
         partition = next(self._partitions)
         self.next_value += records
         for value in range(self.next_value - records, self.next_value):
             enqueue = producer.enqueue(encode(value), None, partition)
-            await track_send(enqueue, partial(self._succeeded, partition, value), self._failed)
+            await track_send(enqueue, partial(self._record_success, partition, value), self._record_failure)
 
-    def _failed(self, error: BaseException) -> None:
+    def _record_failure(self, error: BaseException) -> None:
         self._load.recorder.counts[f"bulk {outcome_name(error)}"] += 1
 
-    def _succeeded(self, partition: int, value: int, receipt: RecordReceipt) -> None:
+    def _record_success(self, partition: int, value: int, receipt: RecordReceipt) -> None:
         self._load.recorder.counts["bulk ok"] += 1
         if (offset := receipt.offset) is not None:
             self._load.recorder.write("bulk", partition=f"{TOPIC}/{partition}", offset=offset, value=value)

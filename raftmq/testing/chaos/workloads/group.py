@@ -33,7 +33,7 @@ FREEZES = 0.04
 def start(plan: ConsumerGroup, load: Load, number: int, seed: int) -> None:
     for position, name in enumerate(names(plan, number)):
         if plan.processes:
-            work = load.work_apart(name, plan, number, seed, position)
+            work = load.start_worker_process(name, plan, number, seed, position)
         else:
             work = member(plan, load, number, seed, position)
         load.start_working(f"group-{number}-{position}", work)
@@ -71,9 +71,9 @@ class CommittedOffsets:
     async def _keep_asking(self) -> None:
         async with self.load.client() as client:
             while await self.load.pause(ASK_EVERY_S):
-                await self._ask(client, ASK_TIMEOUT_MS)
+                await self._fetch_offsets(client, ASK_TIMEOUT_MS)
 
-    async def _ask(self, client: Client, timeout_ms: int) -> None:
+    async def _fetch_offsets(self, client: Client, timeout_ms: int) -> None:
         with suppress(RaftmqError), self.load.operation("committed", group=self.name) as answer:
             committed_offsets: Mapping[Partition, CommittedOffset] = {}
             with suppress(UnknownGroup):
@@ -91,7 +91,7 @@ class CommittedOffsets:
         return await lag_of(client, self.load.topic, offsets)
 
     async def _read_out(self, client: Client) -> None:
-        await self._ask(client, READ_TIMEOUT_MS)
+        await self._fetch_offsets(client, READ_TIMEOUT_MS)
 
 
 class _Calls(RecordedCalls):
@@ -100,7 +100,7 @@ class _Calls(RecordedCalls):
         self._load = load
 
     @contextmanager
-    def recording(self, commit: OffsetCommit) -> Iterator[None]:
+    def record_commit(self, commit: OffsetCommit) -> Iterator[None]:
         name = self._load.partition_name
         with self._load.operation(
             "commit",
@@ -134,12 +134,12 @@ class _Member:
         async with load.client() as client:
             while True:
                 try:
-                    await self._live(client)
+                    await self._run_session(client)
                     await load.pause(self.rng.uniform(0.0, 0.5))
                 except RaftmqError as error:
-                    await load.client_died(self.name, error)
+                    await load.record_client_death(self.name, error)
 
-    async def _live(self, client: Client) -> None:
+    async def _run_session(self, client: Client) -> None:
         """Join the consumer group, read, and leave after a while. Once the load has ended, stay in the group."""
         consumer = client.group_consumer(
             self.load.topic,
@@ -148,7 +148,7 @@ class _Member:
             client_id=self.name,
             session_timeout_ms=self.plan.session_timeout_ms,
             rebalance_timeout_ms=self.plan.session_timeout_ms * 2,
-            on_assigned=self._owns,
+            on_assigned=self._record_assignment,
             on_revoked=lambda _: None,
             on_lost=lambda _: None,
         )
@@ -168,7 +168,7 @@ class _Member:
             if isinstance(ended, Exception):
                 raise ended
 
-    def _owns(self, partitions: Sequence[Partition]) -> None:
+    def _record_assignment(self, partitions: Sequence[Partition]) -> None:
         assert self.consumer is not None
         membership = self.consumer._membership
         self.load.recorder.write(

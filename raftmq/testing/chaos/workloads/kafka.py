@@ -68,20 +68,20 @@ class _ProducerLoop:
             "linger.ms": 5,
             "log_level": 0,  # node failures are expected here
         }
-        for name in load.lives(self.name):
+        for name in load.producer_names(self.name):
             producer = Producer(settings)
             try:
                 async for count in load.batches_due(self.plan.rate / self.plan.producers):
                     producer.poll(0)
                     for _ in range(count):
-                        self._hand_in(producer, name)
+                        self._send_next(producer, name)
             except KafkaException as error:
                 load.recorder.write("died", client=name, error=error.args[0].name(), message=error.args[0].str())
             while len(producer):  # every record has an outcome once the delivery timeout has passed
                 producer.poll(0)
                 await asyncio.sleep(TICK_S)
 
-    def _hand_in(self, producer: Producer, name: str) -> None:
+    def _send_next(self, producer: Producer, name: str) -> None:
         load = self.load
         recorder = self.load.recorder
         self.number += 1
@@ -95,14 +95,14 @@ class _ProducerLoop:
                 encode(value, self.plan.value_bytes),
                 key,
                 partition,
-                on_delivery=partial(self._delivered, op),
+                on_delivery=partial(self._on_delivery, op),
             )
         except Exception as error:
             recorder.settle("send", op, "fail", error=type(error).__name__)
             if not isinstance(error, BufferError):  # the producer's queue is full
                 raise
 
-    def _delivered(self, op: int, error: KafkaError | None, message: Message) -> None:
+    def _on_delivery(self, op: int, error: KafkaError | None, message: Message) -> None:
         recorder = self.load.recorder
         if error is not None:
             recorder.settle("send", op, "info", error=error.name(), message=error.str())
@@ -132,10 +132,10 @@ class _Member:
 
     async def run(self) -> None:
         while True:
-            await self._live()
+            await self._run_session()
             await self.load.pause(self.rng.uniform(0.0, 0.5))
 
-    async def _live(self) -> None:
+    async def _run_session(self) -> None:
         from confluent_kafka import Consumer
 
         load = self.load
@@ -147,32 +147,32 @@ class _Member:
             "session.timeout.ms": self.plan.session_timeout_ms,
             "enable.auto.commit": False,
             "auto.offset.reset": "earliest",
-            "on_commit": self._answered,
+            "on_commit": self._on_commit_result,
             "log_level": 0,
         }
         consumer = Consumer(settings)
         ends = loop.time() + self.plan.life_ms / 1000 * self.rng.uniform(0.5, 1.5)
         try:
-            consumer.subscribe([load.topic], on_assign=self._begins, on_revoke=self._ends)
+            consumer.subscribe([load.topic], on_assign=self._on_assign, on_revoke=self._on_revoke)
             while load.stopping.is_set() or loop.time() < ends:
                 count = 0
                 while count < AT_ONCE and (message := consumer.poll(0)) is not None:
                     count += 1
-                    self._take(message)
+                    self._record_message(message)
                 self._write_read()
                 self._commit(consumer)
                 await asyncio.sleep(0 if count else TICK_S)
         finally:
-            self._ends()
+            self._on_revoke()
             if self.op is not None:
                 load.recorder.settle("commit", self.op, "info", error="LEFT")
                 self.op = None
             await asyncio.to_thread(consumer.close)
 
-    def _begins(self, _consumer: Consumer, _partitions: list[TopicPartition]) -> None:
+    def _on_assign(self, _consumer: Consumer, _partitions: list[TopicPartition]) -> None:
         self.assigned += 1
 
-    def _ends(self, *_: object) -> None:
+    def _on_revoke(self, *_: object) -> None:
         """Handle revoked or lost partitions: add the consumed records to the history, and forget the uncommitted
         offsets.
 
@@ -182,7 +182,7 @@ class _Member:
         self.read.clear()
         self.committed.clear()
 
-    def _take(self, message: Message) -> None:
+    def _record_message(self, message: Message) -> None:
         partition, offset, runs = message.partition(), message.offset(), self.runs
         if message.error() is not None or partition is None or offset is None:
             return
@@ -237,7 +237,7 @@ class _Member:
             self.op = None
             load.recorder.settle("commit", op, "fail", error=error.args[0].name())
 
-    def _answered(self, error: KafkaError | None, partitions: list[TopicPartition]) -> None:
+    def _on_commit_result(self, error: KafkaError | None, partitions: list[TopicPartition]) -> None:
         """Record the outcome of an offset commit. The Kafka client calls this from ``poll``, and also from ``close``
         when no commit is in flight."""
         op = self.op

@@ -82,7 +82,7 @@ class _Member:
                 consumer = ShareConsumer(settings)
                 try:
                     consumer.subscribe([self.load.topic])
-                    await self._live(consumer, call)
+                    await self._run_session(consumer, call)
                 except KafkaException as error:
                     self.load.recorder.write("died", client=self.name, error=error.args[0].name(), message=str(error))
                 finally:
@@ -90,7 +90,7 @@ class _Member:
                         await call(consumer.close)
                 await asyncio.sleep(BACK_OFF_S)
 
-    async def _live(self, consumer: Any, call: Any) -> None:
+    async def _run_session(self, consumer: Any, call: Any) -> None:
         from confluent_kafka import AcknowledgeType
 
         types = {"ack": AcknowledgeType.ACCEPT, "release": AcknowledgeType.RELEASE, "park": AcknowledgeType.REJECT}

@@ -23,12 +23,12 @@ class MeasuredRate:
     """The measured records per second, or None during a measurement."""
 
     @property
-    def offered(self) -> float:
+    def offered_rate(self) -> float:
         """The records per second to send. It is infinite for a closed loop."""
         return math.inf if self.capacity is None or self.multiple == 1 else self.multiple * self.capacity
 
     @property
-    def expected(self) -> float:
+    def expected_rate(self) -> float:
         """The records per second that the nodes should acknowledge, or 0 during a measurement."""
         return min(1.0, self.multiple) * (self.capacity or 0.0)
 
@@ -43,4 +43,4 @@ class MeasuredRate:
     def window(self, batch: int) -> int:
         """Return how many sends of `batch` records may be in flight to one partition."""
         closed = WINDOW_BATCHES if batch > 1 else WINDOW_RECORDS
-        return closed if self.offered == math.inf else round(closed * max(OPEN_WINDOW_FACTOR, self.multiple))
+        return closed if self.offered_rate == math.inf else round(closed * max(OPEN_WINDOW_FACTOR, self.multiple))

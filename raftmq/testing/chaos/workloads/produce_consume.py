@@ -50,16 +50,16 @@ class ProducerLoop:
     async def run(self) -> None:
         load = self.load
         plan = self.plan
-        for name in load.lives(self.name, idempotent=plan.idempotent):
+        for name in load.producer_names(self.name, idempotent=plan.idempotent):
             try:
                 # Leaving the block waits until everything is settled.
                 async with load.client() as client, self._producer(client) as producer:
                     async for count in self._batches_due():
                         for _ in range(count):
-                            if not await self._hand_in(producer, name):
+                            if not await self._send_or_skip_batch(producer, name):
                                 break
             except RaftmqError as error:
-                await load.client_died(name, error)
+                await load.record_client_death(name, error)
 
     def _batches_due(self) -> AsyncIterator[int]:
         if isinstance(self.plan.rate, int):
@@ -74,7 +74,7 @@ class ProducerLoop:
         owed = 0.0
         while await self.load.pause(TICK_S):
             room = max(0, pace.window(batch) * self.load.partitions - self.in_flight.total())
-            owed = min(owed + (loop.time() - last) * pace.offered / batch, room)
+            owed = min(owed + (loop.time() - last) * pace.offered_rate / batch, room)
             last = loop.time()
             yield int(owed)
             owed %= 1
@@ -89,7 +89,7 @@ class ProducerLoop:
             max_in_flight=IN_FLIGHT_MAX if self.load.measured_rate and self.plan.idempotent else None,
         )
 
-    async def _hand_in(self, producer: Producer, name: str) -> bool:
+    async def _send_or_skip_batch(self, producer: Producer, name: str) -> bool:
         """Send or omit the next batch. Return False if it must wait for its partition instead."""
         load = self.load
         plan = self.plan
@@ -110,7 +110,7 @@ class ProducerLoop:
             due = {"due": recorder.now_us + plan.deliver_after_ms * 1000}
             at_ms = time.time_ns() // 1_000_000 + 1 + plan.deliver_after_ms  # round up, so that it is not before `due`
         op = recorder.invoke("send", client=name, partition=load.partition_name(partition), values=values, **due)
-        callbacks = partial(self._succeeded, op, partition), partial(self._failed, op, partition)
+        callbacks = partial(self._record_success, op, partition), partial(self._record_failure, op, partition)
         self.in_flight[partition] += 1
         if plan.batch == 1:
             value = encode(values[0], plan.value_bytes)
@@ -120,11 +120,11 @@ class ProducerLoop:
             await track_send(producer.enqueue_batch(records, partition), *callbacks)
         return True
 
-    def _failed(self, op: int, partition: int, error: BaseException) -> None:
+    def _record_failure(self, op: int, partition: int, error: BaseException) -> None:
         self.in_flight[partition] -= 1
         self.load.recorder.settle("send", op, outcome_name(error), error=reason_of(error), message=str(error)[:200])
 
-    def _succeeded(self, op: int, partition: int, receipt: RecordReceipt | BatchReceipt) -> None:
+    def _record_success(self, op: int, partition: int, receipt: RecordReceipt | BatchReceipt) -> None:
         self.in_flight[partition] -= 1
         if isinstance(receipt, RecordReceipt):
             batch = receipt.batch
@@ -170,7 +170,7 @@ async def consume(load: Load, name: str) -> None:
                         positions[batch.partition] = batch.next_offset
                         record(load, "poll", batch, client=name, session=session)
             except RaftmqError as error:
-                await load.client_died(name, error)
+                await load.record_client_death(name, error)
 
 
 def record(load: Load, f: str, batch: ConsumedBatch, **fields: object) -> None:
@@ -246,13 +246,13 @@ class Succession:
                 continue
             producer = answer.producer_id
             epoch = answer.producer_epoch
-            owner = asyncio.create_task(self._own(producer, epoch))
+            owner = asyncio.create_task(self._produce_as_owner(producer, epoch))
             owners.add(owner)
             owner.add_done_callback(owners.discard)
             await self._load.pause(self._plan.takeover_ms / 1000)
         await asyncio.gather(*owners)
 
-    async def _own(self, producer: int, epoch: int) -> None:
+    async def _produce_as_owner(self, producer: int, epoch: int) -> None:
         """Produce with this producer id and epoch until it is fenced, an outcome is unknown or the load ends."""
         name = f"{self._name} epoch {epoch}"
         load = self._load
@@ -295,11 +295,11 @@ class Succession:
 
     async def _init(self, producer: int, epoch: int) -> broker_pb2.InitProducerResponse:
         request = broker_pb2.InitProducerRequest(producer_id=producer, producer_epoch=epoch)
-        return await _answer(self._next().InitProducer(request, timeout=CALL_TIMEOUT_S))
+        return await _await_call(self._next().InitProducer(request, timeout=CALL_TIMEOUT_S))
 
     async def _produce(self, batch: types_pb2.RecordBatch) -> broker_pb2.ProduceResponse:
         request = broker_pb2.ProduceRequest(topic=self._load.topic, partition=PARTITION, batch=batch)
-        return await _answer(self._next().Produce(request, timeout=CALL_TIMEOUT_S))
+        return await _await_call(self._next().Produce(request, timeout=CALL_TIMEOUT_S))
 
     def _next(self) -> broker_pb2_grpc.BrokerAsyncStub:
         """Return a stub for the next node in turn. Any node accepts any call."""
@@ -307,7 +307,7 @@ class Succession:
         return self._stubs[self._turn % len(self._stubs)]
 
 
-async def _answer(call: Awaitable[T]) -> T:
+async def _await_call(call: Awaitable[T]) -> T:
     """Await a call, and raise its failure as a RaftmqError."""
     try:
         return await call

@@ -70,7 +70,7 @@ class WorkloadRunner:
         load.stopping.set()
         await _end_all(self._sampling)
         if self._sampling:
-            self._sample(self._planned)
+            self._sample(self._planned_rate)
         stuck = (await asyncio.wait(load.tasks, timeout=DRAIN_SECONDS))[1] if load.tasks else ()
         if self._sampling:
             self._sample(0.0)
@@ -79,7 +79,7 @@ class WorkloadRunner:
     async def backlog(self) -> float:
         """Return the messages that queues and groups have yet to finish. It is infinite if no node has answered."""
         try:
-            return sum([await ask(await self._connected()) for ask in self._load.backlogs])
+            return sum([await ask(await self._connected_client()) for ask in self._load.backlogs])
         except RaftmqError:
             return math.inf
 
@@ -90,7 +90,7 @@ class WorkloadRunner:
         """Return the records that consumers have yet to receive. It is infinite if no node has answered."""
         load = self._load
         try:
-            return sum([await lag_of(await self._connected(), load.topic, at) for at in load.positions.values()])
+            return sum([await lag_of(await self._connected_client(), load.topic, at) for at in load.positions.values()])
         except RaftmqError:
             return math.inf
 
@@ -101,7 +101,7 @@ class WorkloadRunner:
         """Record the final state of the queues, groups and compacted topics. Return why that failed, or ""."""
         try:
             for read in self._load.last_readings:
-                await read(await self._connected())
+                await read(await self._connected_client())
         except RaftmqError as error:
             return f"{error.reason}: {error.message}"
         return ""
@@ -125,7 +125,7 @@ class WorkloadRunner:
         seconds = time.monotonic() - began
         return (self._count("ok") - before) / seconds, (time.thread_time() - cpu_s) / seconds
 
-    async def _connected(self) -> Client:
+    async def _connected_client(self) -> Client:
         if self._client is None:
             self._client = await self._closing.enter_async_context(self._load.client())
         return self._client
@@ -133,11 +133,11 @@ class WorkloadRunner:
     async def _keep_sampling(self) -> None:
         while True:
             await asyncio.sleep(SAMPLE_EVERY_S)
-            self._sample(self._planned)
+            self._sample(self._planned_rate)
 
     @property
-    def _planned(self) -> float:
-        return self._rate if self._load.measured_rate is None else self._load.measured_rate.expected
+    def _planned_rate(self) -> float:
+        return self._rate if self._load.measured_rate is None else self._load.measured_rate.expected_rate
 
     def _sample(self, planned: float) -> None:
         recorder = self._load.recorder

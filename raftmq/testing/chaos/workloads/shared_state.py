@@ -84,7 +84,7 @@ class Load:
         """
         self.working.append(asyncio.create_task(work, name=name))
 
-    async def work_apart(self, name: str, plan: WorkloadPlan, number: int, seed: int, position: int) -> None:
+    async def start_worker_process(self, name: str, plan: WorkloadPlan, number: int, seed: int, position: int) -> None:
         """Keep a worker running in a separate process. The arguments give its workload, random seed and index."""
         assert self.worker_processes is not None
         task = Task(
@@ -128,7 +128,7 @@ class Load:
         finally:
             self.recorder.write("attempt", client=client, invoked=invoked, ok=has_succeeded)
 
-    def lives(self, name: str, *, idempotent: bool = True, aborts: bool = False) -> Iterator[str]:
+    def producer_names(self, name: str, *, idempotent: bool = True, aborts: bool = False) -> Iterator[str]:
         """Yield a new client name for each restart of a producer, until the load ends.
 
         The checks treat each as a separate client. If the producer `aborts` sends on purpose, they do not show waits.
@@ -153,7 +153,7 @@ class Load:
             yield int(owed // batch)
             owed %= batch
 
-    async def client_died(self, client: str, error: RaftmqError) -> None:
+    async def record_client_death(self, client: str, error: RaftmqError) -> None:
         """Record the error that ended a client, and wait until its replacement may start."""
         self.recorder.write("died", client=client, error=error.reason, message=error.message)
         await asyncio.sleep(BACK_OFF_S)

@@ -104,7 +104,7 @@ class _Program:
     thread: ThreadPoolExecutor = field(default_factory=lambda: ThreadPoolExecutor(1))
     stay_began: float = field(default_factory=time.monotonic)
 
-    async def _ask(self, operation: str, **parameters: object) -> Any:
+    async def _send_request(self, operation: str, **parameters: object) -> Any:
         """Send a request and return its response. Raises _Failed if it fails."""
         from botocore.exceptions import BotoCoreError, ClientError
 
@@ -165,7 +165,7 @@ class _Sender(_Program):
 
     async def _attempt(self, entries: list[dict[str, str]]) -> bool:
         try:
-            return not (await self._ask("send_message_batch", Entries=entries)).get("Failed")
+            return not (await self._send_request("send_message_batch", Entries=entries)).get("Failed")
         except _Failed:
             return False
 
@@ -197,7 +197,7 @@ class _Worker(_Program):
 
     async def _receive(self) -> list[_Message]:
         until = self.load.recorder.now_us + 1_000_000 * self.plan.visibility_s
-        answer = await self._ask(
+        answer = await self._send_request(
             "receive_message", MaxNumberOfMessages=BATCH_MAX, WaitTimeSeconds=WAIT_S, AttributeNames=["All"]
         )
         messages = []
@@ -224,9 +224,9 @@ class _Worker(_Program):
         for position, message in enumerate(messages):
             word = "delete" if self.load.stopping.is_set() else self.rng.choices(words, weights)[0]
             goes_on = word == "delete" or await self._delete(done) or not self.plan.fifo
-            if goes_on and self._take(message):
+            if goes_on and self._record_delivery(message):
                 if word == "delete":
-                    done.append(self._finished(message))
+                    done.append(self._begin_ack(message))
                     continue
                 goes_on = await self._process_slowly(message, word)
             else:
@@ -236,7 +236,7 @@ class _Worker(_Program):
                 break
         await self._delete(done)
 
-    def _take(self, message: _Message) -> bool:
+    def _record_delivery(self, message: _Message) -> bool:
         """Record the delivery of a message, unless its visibility timeout may have expired.
 
         Returns whether it was recorded.
@@ -258,7 +258,7 @@ class _Worker(_Program):
         ]
         await self._change(message, seconds)
         await self.load.pause(work_s)
-        return bool(seconds) and await self._delete([self._finished(message)])
+        return bool(seconds) and await self._delete([self._begin_ack(message)])
 
     async def _change(self, message: _Message, seconds: int) -> None:
         recorder = self.load.recorder
@@ -267,14 +267,16 @@ class _Worker(_Program):
         message.until = min(message.until, until)
         op = recorder.invoke("verdict", **message.about, verdict="extend", alone=alone)
         try:
-            await self._ask("change_message_visibility", ReceiptHandle=message.handle, VisibilityTimeout=seconds)
+            await self._send_request(
+                "change_message_visibility", ReceiptHandle=message.handle, VisibilityTimeout=seconds
+            )
         except _Failed:
             recorder.settle("verdict", op, "info", error="FAILED")
         else:
             message.until, now = until, recorder.now_us
             recorder.settle("verdict", op, "ok", t=now, left=max(0, until - now))
 
-    def _finished(self, message: _Message) -> tuple[_Message, int]:
+    def _begin_ack(self, message: _Message) -> tuple[_Message, int]:
         return message, self.load.recorder.invoke("verdict", **message.about, verdict="ack")
 
     async def _delete(self, done: list[tuple[_Message, int]]) -> bool:
@@ -288,7 +290,7 @@ class _Worker(_Program):
         deleted: set[int] = set()
         try:
             with suppress(_Failed):
-                answer = await self._ask("delete_message_batch", Entries=entries) if entries else {}
+                answer = await self._send_request("delete_message_batch", Entries=entries) if entries else {}
                 deleted = {int(entry["Id"]) for entry in answer.get("Successful", ())}
         finally:
             recorder = self.load.recorder
@@ -304,4 +306,4 @@ class _Worker(_Program):
         ]
         with suppress(_Failed):
             if entries:
-                await self._ask("change_message_visibility_batch", Entries=entries)
+                await self._send_request("change_message_visibility_batch", Entries=entries)

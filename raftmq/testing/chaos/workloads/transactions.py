@@ -25,7 +25,7 @@ def producer_name(number: int, position: int) -> str:
 
 
 @dataclass(slots=True)
-class Sent:
+class SentRecord:
     """A record of a transaction, which appears in the history as a separate send."""
 
     op: int
@@ -48,7 +48,7 @@ class TransactionLoop:
 
     async def run(self) -> None:
         plan = self.plan
-        for name in self.load.lives(self.name, aborts=True):
+        for name in self.load.producer_names(self.name, aborts=True):
             try:
                 async with self.load.client() as client:
                     async for count in self.load.batches_due(plan.rate / plan.users, plan.records):
@@ -57,12 +57,12 @@ class TransactionLoop:
                                 break
                             await self._work(client, name)
             except RaftmqError as error:
-                await self.load.client_died(name, error)
+                await self.load.record_client_death(name, error)
 
     async def _work(self, client: Client, name: str) -> None:
         """Run one transaction. Raises the errors that are fatal to the producer."""
         self.number += 1
-        sent: list[Sent] = []
+        sent: list[SentRecord] = []
         is_given_up = self.rng.random() < self.plan.given_up
         outcome = "info"
         reason = "CANCELLED"
@@ -82,15 +82,15 @@ class TransactionLoop:
         finally:
             self._settle(sent, outcome, reason)
 
-    async def _send(self, transaction: Transaction, name: str, sent: list[Sent]) -> None:
+    async def _send(self, transaction: Transaction, name: str, sent: list[SentRecord]) -> None:
         load = self.load
         value = self.load.recorder.new_value()
         partition = self.rng.randrange(load.partitions)
         op = load.recorder.invoke("send", client=name, partition=load.partition_name(partition), values=[value])
-        sent.append(Sent(op, value, asyncio.get_running_loop().create_future()))
+        sent.append(SentRecord(op, value, asyncio.get_running_loop().create_future()))
         sent[-1].receipt = await transaction.send(load.topic, encode(value, self.plan.value_bytes), partition=partition)
 
-    def _settle(self, sent: list[Sent], outcome: str, reason: str) -> None:
+    def _settle(self, sent: list[SentRecord], outcome: str, reason: str) -> None:
         """Record the outcome of the transaction, which is also that of its records."""
         recorder = self.load.recorder
         load = self.load

@@ -81,7 +81,7 @@ async def _work(plan: WorkQueue, queue: WatchedQueue, number: int, seed: int) ->
     async with asyncio.TaskGroup() as workers:
         for position, name in enumerate(names(plan, number)):
             if plan.processes:
-                workers.create_task(load.work_apart(name, plan, number, seed, position))
+                workers.create_task(load.start_worker_process(name, plan, number, seed, position))
             else:
                 workers.create_task(worker(plan, load, number, seed, position))
 
@@ -196,11 +196,11 @@ class _Worker(ErraticWorker):
                         key_run_max=self.plan.key_run_max,
                     ) as worker,
                 ):
-                    await asyncio.gather(*(self._hand(worker) for _ in range(hands)))
+                    await asyncio.gather(*(self._consume_messages(worker) for _ in range(hands)))
             except RaftmqError as error:
-                await load.client_died(self.name, error)
+                await load.record_client_death(self.name, error)
 
-    async def _hand(self, worker: QueueWorker) -> None:
+    async def _consume_messages(self, worker: QueueWorker) -> None:
         async for message in worker:
             self._note(message)
             if self.load.stopping.is_set():
@@ -225,7 +225,7 @@ class _Worker(ErraticWorker):
         recorder.write(
             "deliver",
             t=now,
-            **self._about(message),
+            **self._message_fields(message),
             attempt=message.attempt,
             failures=message.failures,
             value=decode(message.value),
@@ -233,7 +233,7 @@ class _Worker(ErraticWorker):
             left=message.lease_left_ms * 1000,
         )
 
-    def _about(self, message: QueueMessage) -> dict[str, object]:
+    def _message_fields(self, message: QueueMessage) -> dict[str, object]:
         return {
             "queue": self.group,
             "client": self.name,
@@ -248,16 +248,18 @@ class _Worker(ErraticWorker):
         # A repeated acknowledgement has a new result, and only one of the two may be published.
         results = [recorder.new_value()] if publishes else []
         alone = {} if alone_ms is None else {"alone": 1000 * alone_ms}
-        operation = self.load.operation("verdict", **self._about(message), verdict=kind, results=results, **alone)
+        operation = self.load.operation(
+            "verdict", **self._message_fields(message), verdict=kind, results=results, **alone
+        )
         with suppress(RaftmqError), operation as answer:
             if results:
-                await self._hand_over(message, results)
+                await self._ack_and_publish(message, results)
             else:
                 answer["at_end"] = await self._call(message, kind, alone_ms)
             if kind == "extend":
                 answer |= {"t": recorder.now_us, "left": message.lease_left_ms * 1000}
 
-    async def _hand_over(self, message: QueueMessage, results: list[int]) -> None:
+    async def _ack_and_publish(self, message: QueueMessage, results: list[int]) -> None:
         """Acknowledge a message and, in the same atomic call, publish the output records of processing it.
 
         Each message counts as a separate producer in the history, because there is no order between results. Raises

@@ -17,7 +17,7 @@ async def main() -> None:
     orders = asyncio.StreamReader()
     await asyncio.get_running_loop().connect_read_pipe(lambda: asyncio.StreamReaderProtocol(orders), sys.stdin)
     task = Task.model_validate_json(await orders.readline())
-    with Recorder.of_worker(task.history, task.began_ns, task.first) as recorder:
+    with Recorder.for_worker(task.history, task.began_ns, task.first) as recorder:
         bootstrap = ",".join(f"{HOST}:{port}" for port in task.ports.values())
         load = Load(bootstrap, task.topic, task.partitions, recorder, ports=task.ports, tls=task.tls)
         work = asyncio.create_task(workloads.worker(task.plan, load, task.number, task.seed, task.position))

@@ -117,7 +117,7 @@ def _name(check: Callable[..., Findings]) -> str:
 NAMES: tuple[str, ...] = tuple(map(_name, _PROPERTIES))
 
 
-def promised(bounds: Bounds) -> dict[str, str]:
+def bounded_properties(bounds: Bounds) -> dict[str, str]:
     """Return the properties for which an experiment sets a bound, each with the bound in words."""
     promises: dict[str, str] = {}
     times = (("most", bounds.unavailable_s_max), ("least", bounds.unavailable_s_min))

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from itertools import pairwise
 
 from raftmq.testing.history.history import NEVER, History, ProcessEvent, Progress
-from raftmq.testing.history.properties.check_result import Findings, seconds
+from raftmq.testing.history.properties.check_result import Findings, format_seconds
 from raftmq.testing.history.properties.recovery_limits import Bounds, judge_time
 
 
@@ -17,14 +17,16 @@ def application_runs(history: History) -> Findings:
     for event in history.process_events:
         findings.examined += event.event == "started"
         if event.event == "crashed":
-            findings.add(f"{event.process} exited with status {event.status} at {seconds(event.time)}{_output(event)}")
+            findings.add(
+                f"{event.process} exited with status {event.status} at {format_seconds(event.time)}{_output(event)}"
+            )
     return findings
 
 
 def application_queues(history: History) -> Findings:
     """Every message in the application's queues is acknowledged or dead-lettered by the end."""
     findings = Findings()
-    for source, last in _final(history, findings, "queue "):
+    for source, last in _final_samples(history, findings, "queue "):
         if last.backlog:
             findings.add(f"{source}: {last.backlog:,} messages were neither acknowledged nor dead-lettered")
         if last.discarded:
@@ -35,13 +37,13 @@ def application_queues(history: History) -> Findings:
 def application_groups(history: History) -> Findings:
     """The application's consumer groups have committed all records by the end."""
     findings = Findings()
-    for source, last in _final(history, findings, "group "):
+    for source, last in _final_samples(history, findings, "group "):
         if last.backlog:
             findings.add(f"{source} has a lag of {last.backlog:,} records")
     return findings
 
 
-def _final(history: History, findings: Findings, kind: str) -> list[tuple[str, Progress]]:
+def _final_samples(history: History, findings: Findings, kind: str) -> list[tuple[str, Progress]]:
     """Return the last progress sample of each queue or group, and add its messages to ``findings.examined``."""
     final = [(source, samples[-1]) for source, samples in history.progress.items() if source.startswith(kind)]
     for source, last in final:
@@ -59,12 +61,12 @@ def application_resumes(history: History, bounds: Bounds) -> Findings:
             findings.examined += 1
             resumed = resumed_at(samples, healed)
             if resumed is None:
-                violation = f"{source} made no progress after the fault that ended at {seconds(healed)}"
+                violation = f"{source} made no progress after the fault that ended at {format_seconds(healed)}"
                 judge_time(history, findings, violation, healed, history.end, 0)
             elif _unexcused_s(history, source, healed, resumed) > bounds.resume_s:
                 violation = (
                     f"{source} made progress {(resumed - healed) / 1e6:.1f} s after the fault that ended at "
-                    f"{seconds(healed)}; the limit is {bounds.resume_s:g} s"
+                    f"{format_seconds(healed)}; the limit is {bounds.resume_s:g} s"
                 )
                 if note := takeover(history, source):
                     violation += f". {note}"
@@ -79,7 +81,8 @@ def application_resumes(history: History, bounds: Bounds) -> Findings:
 
 def _has_processed_since(history: History, since: int) -> bool:
     return any(
-        samples[-1].processed > max((sample.processed for sample in samples if sample.time <= since), default=0)
+        samples[-1].processed_count
+        > max((sample.processed_count for sample in samples if sample.time <= since), default=0)
         for samples in history.progress.values()
     )
 
@@ -123,7 +126,10 @@ def resumed_at(samples: Sequence[Progress], since: int) -> int | None:
     """
     first = bisect_left(samples, since, key=lambda sample: sample.time)
     later = samples[first:]
-    return next((sample.time for sample in later if not sample.backlog or sample.processed > later[0].processed), None)
+    return next(
+        (sample.time for sample in later if not sample.backlog or sample.processed_count > later[0].processed_count),
+        None,
+    )
 
 
 def unobserved_s(samples: Sequence[Progress], since: int, until: int) -> float:

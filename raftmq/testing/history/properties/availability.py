@@ -8,7 +8,7 @@ from itertools import accumulate, pairwise
 from typing import NamedTuple
 
 from raftmq.testing.history.history import History, Outcome
-from raftmq.testing.history.properties.check_result import Findings, seconds
+from raftmq.testing.history.properties.check_result import Findings, format_seconds
 from raftmq.testing.history.properties.recovery_limits import STALLS_COUNT, Bounds, judge_time
 
 SHORTEST_US = 100_000
@@ -40,7 +40,7 @@ def availability(history: History, bounds: Bounds) -> Findings:
         most = None  # no outage can be that long
     for partition, outage in longest_in_faults(history).items():
         name = history.name(partition)
-        when = f"from {seconds(outage.begin)} to {seconds(outage.end)}"
+        when = f"from {format_seconds(outage.begin)} to {format_seconds(outage.end)}"
         findings.examined += (most is not None) + (least is not None)
         if most is not None and outage.seconds > most:
             violation = (

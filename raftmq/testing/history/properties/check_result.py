@@ -25,6 +25,6 @@ class Findings:
             self.violations.append(violation)
 
 
-def seconds(microseconds: int) -> str:
+def format_seconds(microseconds: int) -> str:
     """Format a time of the run in seconds."""
     return f"{microseconds / 1e6:.3f} s"

@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from raftmq.node.controller.disk_rollback_detection import TERMS_SPARE
 from raftmq.testing.history.history import NEVER, History
-from raftmq.testing.history.properties.check_result import Findings, seconds
+from raftmq.testing.history.properties.check_result import Findings, format_seconds
 from raftmq.testing.history.properties.recovery_limits import STALLS_COUNT, Bounds
 
 GRACE_PERIOD_US = 1_000_000
@@ -37,13 +37,13 @@ def elections(history: History, bounds: Bounds) -> Findings:
     most = bounds.elections_max
     if most is None:
         return findings
-    for partition, elections in in_faults(history).items():
+    for partition, elections in elections_during_faults(history).items():
         findings.examined += 1
         count = sum(election.terms for election in elections)
         if count <= most:
             continue
         name = partition if partition != "/0" else "the controller"
-        times = ", ".join(seconds(election.time) for election in elections[:5])
+        times = ", ".join(format_seconds(election.time) for election in elections[:5])
         violation = f"{name}: {count} elections during the faults, at {times}; the limit is {most}"
         if sum(election.terms for election in elections if not _is_excused(history, election)) > most:
             findings.add(violation)
@@ -61,7 +61,7 @@ def _is_excused(history: History, election: Election) -> bool:
     return STALLS_COUNT * history.stalled_s(begin, election.time) > (end - begin) / 1e6
 
 
-def in_faults(history: History) -> dict[str, list[Election]]:
+def elections_during_faults(history: History) -> dict[str, list[Election]]:
     """Return the elections between the start of the first fault and the end of the last fault, for each partition that
     had a leader before.
     """
@@ -69,7 +69,7 @@ def in_faults(history: History) -> dict[str, list[Election]]:
 
 
 def since_first_fault(history: History, end: int = NEVER) -> dict[str, list[Election]]:
-    """Return the elections from the start of the first fault until `end`, as `in_faults` does."""
+    """Return the elections from the start of the first fault until `end`, as `elections_during_faults` does."""
     if not history.fault_spans:
         return {}
     begin = history.fault_spans[0][0]

@@ -9,7 +9,7 @@ from operator import attrgetter
 from typing import NamedTuple, TypeVar
 
 from raftmq.testing.history.history import NOTHING, Commit, FinalLog, Group, History, Outcome, Ownership
-from raftmq.testing.history.properties.check_result import Findings, seconds
+from raftmq.testing.history.properties.check_result import Findings, format_seconds
 
 
 class _Fact(NamedTuple):
@@ -60,7 +60,9 @@ def group_offsets(history: History) -> Findings:
         before = _highest_before([read.invoked for read, _ in reads], accepted, attrgetter("offset"))
         for (read, offset), highest in zip(reads, before, strict=True):
             findings.examined += 1
-            answer = f"{group.name}, {partition}: a read of the committed offset at {seconds(read.invoked)} returned"
+            answer = (
+                f"{group.name}, {partition}: a read of the committed offset at {format_seconds(read.invoked)} returned"
+            )
             if offset == NOTHING:
                 if highest is not None:
                     findings.add(f"{answer} nothing, although offset {highest.offset} had been committed")
@@ -69,7 +71,7 @@ def group_offsets(history: History) -> Findings:
             elif highest is not None and offset < highest.offset:
                 findings.add(
                     f"{answer} {offset}, although offset {highest.offset} had been committed at "
-                    f"{seconds(highest.returned)}"
+                    f"{format_seconds(highest.returned)}"
                 )
     return findings
 
@@ -91,8 +93,9 @@ def group_progress(history: History) -> Findings:
             findings.examined += 1
             if highest is not None and fact.offset < highest.offset:
                 findings.add(
-                    f"{group.name}, {partition}: offset {fact.offset} was {fact.how} at {seconds(fact.invoked)}, after "
-                    f"offset {highest.offset} was {highest.how} at {seconds(highest.returned)}"
+                    f"{group.name}, {partition}: offset {fact.offset} was {fact.how} at "
+                    f"{format_seconds(fact.invoked)}, after offset {highest.offset} was {highest.how} at "
+                    f"{format_seconds(highest.returned)}"
                 )
     return findings
 
@@ -107,12 +110,12 @@ def group_fencing(history: History) -> Findings:
     """
     findings = Findings()
     for group, partition in _partitions(history):
-        _by_owner(group, partition, findings)
-        _by_epoch(group, partition, findings)
+        _check_fencing_by_owner(group, partition, findings)
+        _check_fencing_by_epoch(group, partition, findings)
     return findings
 
 
-def _by_owner(group: Group, partition: str, findings: Findings) -> None:
+def _check_fencing_by_owner(group: Group, partition: str, findings: Findings) -> None:
     owned = group.owners_of(partition)
     position = 0
     for commit in group.commits_of(partition, Outcome.OK, Outcome.FAIL):
@@ -122,16 +125,19 @@ def _by_owner(group: Group, partition: str, findings: Findings) -> None:
         if commit.outcome != Outcome.OK or not commit.member:
             continue
         violation = (
-            f"{group.name}, {partition}: {commit.member} committed offset {commit.offset} at {seconds(commit.invoked)}"
+            f"{group.name}, {partition}: {commit.member} committed offset {commit.offset} at "
+            f"{format_seconds(commit.invoked)}"
         )
         if not position:
             if commit.begins is False:
                 findings.add(f"{violation}, before the partition was assigned to any member")
         elif (owner := owned[position - 1]).member != commit.member and owner.epoch >= commit.epoch:
-            findings.add(f"{violation}, although {owner.member} had owned the partition since {seconds(owner.time)}")
+            findings.add(
+                f"{violation}, although {owner.member} had owned the partition since {format_seconds(owner.time)}"
+            )
 
 
-def _by_epoch(group: Group, partition: str, findings: Findings) -> None:
+def _check_fencing_by_epoch(group: Group, partition: str, findings: Findings) -> None:
     accepted = [commit for commit in group.commits_of(partition, Outcome.OK) if commit.member]
     before = _highest_before([commit.invoked for commit in accepted], accepted, attrgetter("epoch"))
     for commit, newest in zip(accepted, before, strict=True):
@@ -139,7 +145,7 @@ def _by_epoch(group: Group, partition: str, findings: Findings) -> None:
         if newest is not None and commit.epoch < newest.epoch and commit.member != newest.member:
             findings.add(
                 f"{group.name}, {partition}: {commit.member} committed offset {commit.offset} in epoch {commit.epoch} "
-                f"at {seconds(commit.invoked)}, after {newest.member} had committed in epoch {newest.epoch}"
+                f"at {format_seconds(commit.invoked)}, after {newest.member} had committed in epoch {newest.epoch}"
             )
 
 
@@ -173,10 +179,10 @@ def group_owners(history: History) -> Findings:
             findings.examined += 1
             owner = owners[position - 1] if position else None
             if owner is None or owner.member != given.member:
-                since = f"; {owner.member} had owned it since {seconds(owner.time)}" if owner else ""
+                since = f"; {owner.member} had owned it since {format_seconds(owner.time)}" if owner else ""
                 findings.add(
-                    f"{group.name}, {partition}: {given.member} received records at {seconds(given.time)} without "
-                    f"owning the partition{since}"
+                    f"{group.name}, {partition}: {given.member} received records at {format_seconds(given.time)} "
+                    f"without owning the partition{since}"
                 )
     return findings
 
@@ -194,13 +200,13 @@ def group_delivered(history: History) -> Findings:
         gaps[name] = {offset: offset + 1 for offset in offsets} | gaps.get(name, {})
     for group in history.groups.values():
         if group.at_most_once:
-            _given_once(group, findings)
+            _check_delivered_once(group, findings)
         for partition in group.partitions:
             commits = [commit for commit in group.commits if commit.partition == partition]
             # If records were removed, and the history does not contain the group's first offset, the group may have
             # begun at a later offset than 0.
             if starts.get(partition, 0) == 0 or any(commit.begins for commit in commits):
-                _committed(group, partition, gaps.get(partition, {}), findings)
+                _check_commits(group, partition, gaps.get(partition, {}), findings)
     return findings
 
 
@@ -210,7 +216,7 @@ def _gaps(log: FinalLog) -> dict[int, int]:
     return {before + 1: after for before, after in pairwise(offsets) if after > before + 1}
 
 
-def _given_once(group: Group, findings: Findings) -> None:
+def _check_delivered_once(group: Group, findings: Findings) -> None:
     members: dict[tuple[str, int], str] = {}
     for given in group.given:
         for offset in range(given.offset, given.next_offset):
@@ -219,12 +225,12 @@ def _given_once(group: Group, findings: Findings) -> None:
                 before = members[given.partition, offset]
                 findings.add(
                     f"{group.name}, {given.partition}: offset {offset} was delivered to {given.member} at "
-                    f"{seconds(given.time)}, after it was delivered to {before}"
+                    f"{format_seconds(given.time)}, after it was delivered to {before}"
                 )
             members[given.partition, offset] = given.member
 
 
-def _committed(group: Group, partition: str, gaps: dict[int, int], findings: Findings) -> None:
+def _check_commits(group: Group, partition: str, gaps: dict[int, int], findings: Findings) -> None:
     processed = [records for records in group.processed if records.partition == partition]
     commits = sorted(
         (commit for commit in group.commits if commit.partition == partition), key=lambda commit: commit.invoked
@@ -236,7 +242,7 @@ def _committed(group: Group, partition: str, gaps: dict[int, int], findings: Fin
     for commit in commits:
         violation = (
             f"{group.name}, {partition}: {commit.member} requested a commit of offset {commit.offset} at "
-            f"{seconds(commit.invoked)}"
+            f"{format_seconds(commit.invoked)}"
         )
         while position < len(processed) and processed[position].time <= commit.invoked:
             records = processed[position]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from raftmq.testing.history.history import NEVER, History, Outcome
 from raftmq.testing.history.properties import latency
-from raftmq.testing.history.properties.check_result import Findings, seconds
+from raftmq.testing.history.properties.check_result import Findings, format_seconds
 from raftmq.testing.history.properties.recovery_limits import Bounds, judge_time
 
 
@@ -33,7 +33,7 @@ def liveness(history: History, bounds: Bounds) -> Findings:
             if is_late and what == "acknowledgement" and not _was_sending(history, partition, healed, bound):
                 findings.unclear.append(f"{name}: no record was sent to it within {bound:.0f} s after the last fault")
             elif after is None:
-                violation = f"{name}: no {what} after the last fault was healed, at {seconds(healed)}"
+                violation = f"{name}: no {what} after the last fault was healed, at {format_seconds(healed)}"
                 judge_time(history, findings, violation, healed, history.end, 0)
             elif after > bound:
                 violation = (
@@ -70,8 +70,8 @@ def _judge_latency(history: History, findings: Findings, served: int, bound: flo
     findings.examined += 1
     if until - served > bound * 1e6:
         violation = (
-            f"all partitions acknowledged records again at {seconds(served)}, but until {seconds(until)} the p99 "
-            f"latency was more than twice the {measured.before_ms:g} ms without faults; the limit for its "
+            f"all partitions acknowledged records again at {format_seconds(served)}, but until {format_seconds(until)} "
+            f"the p99 latency was more than twice the {measured.before_ms:g} ms without faults; the limit for its "
             f"recovery is {bound:g} s"
         )
         judge_time(history, findings, violation, served, until, bound)

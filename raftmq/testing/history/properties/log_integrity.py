@@ -9,7 +9,7 @@ from hashlib import blake2b
 from itertools import groupby
 
 from raftmq.testing.history.history import NEVER, History, Outcome, Replica
-from raftmq.testing.history.properties.check_result import Findings, seconds
+from raftmq.testing.history.properties.check_result import Findings, format_seconds
 from raftmq.testing.history.properties.recovery_limits import Bounds
 
 _NOTHING = -2
@@ -22,7 +22,7 @@ def offset_agreement(history: History) -> Findings:
     The producer's receipt, all consumers and the final read agree on the record at an offset of a partition.
     """
     findings = Findings()
-    known_values = [_Known() for _ in history.partitions.names]
+    known_values = [_KnownValues() for _ in history.partitions.names]
     for partition, log in history.final.items():
         for offset, value in zip(log.offset, log.value, strict=True):
             known_values[partition].learn(offset, value)
@@ -47,7 +47,7 @@ def offset_agreement(history: History) -> Findings:
     return findings
 
 
-class _Known:
+class _KnownValues:
     """The record values seen at a partition's offsets. They are stored in an array, except for outliers far beyond its
     end, which go into a dictionary."""
 
@@ -114,7 +114,7 @@ def no_lost_write(history: History, bounds: Bounds) -> Findings:
             unplaced[value] = row
         elif (offset >= log.start or not bounds.retention_bytes) and (stored := log.at(offset)) != value:
             instead = "nothing" if stored is None else history.value(stored)
-            findings.add(f"{_told(history, row)} at offset {offset}, which now holds {instead}")
+            findings.add(f"{_describe_send(history, row)} at offset {offset}, which now holds {instead}")
     # These records were acknowledged without an offset: duplicates so old that the partition had forgotten their
     # offsets, and records that were stored according to an error. Each must be at some offset of its partition.
     for partition, log in history.final.items() if unplaced else ():
@@ -123,14 +123,14 @@ def no_lost_write(history: History, bounds: Bounds) -> Findings:
                 del unplaced[value]
     for row in unplaced.values():
         if not (bounds.retention_bytes and history.final[sends.partition[row]].start):
-            findings.add(f"{_told(history, row)} without an offset, but is not in the log")
+            findings.add(f"{_describe_send(history, row)} without an offset, but is not in the log")
     return findings
 
 
-def _told(history: History, row: int) -> str:
+def _describe_send(history: History, row: int) -> str:
     sends = history.sends
     name = history.name(sends.partition[row])
-    return f"{name}: {history.value(sends.value[row])} was acknowledged at {seconds(sends.returned[row])}"
+    return f"{name}: {history.value(sends.value[row])} was acknowledged at {format_seconds(sends.returned[row])}"
 
 
 def delivered(history: History) -> Findings:
@@ -140,7 +140,7 @@ def delivered(history: History) -> Findings:
     one, and every consumer receives every record before the run times out.
     """
     findings = read_whole(history)
-    _consumed(history, findings)
+    _check_consumed(history, findings)
     return findings
 
 
@@ -170,7 +170,7 @@ def read_whole(history: History) -> Findings:
     return findings
 
 
-def _consumed(history: History, findings: Findings) -> None:
+def _check_consumed(history: History, findings: Findings) -> None:
     polls = history.polls
     given: dict[tuple[str, int], bytearray] = {}
     for reader, partition, offset in zip(polls.reader, polls.partition, polls.offset, strict=True):
@@ -206,14 +206,14 @@ def no_phantom(history: History) -> Findings:
     findings = Findings()
     polls = history.polls
     for partition, value, offset, time in zip(polls.partition, polls.value, polls.offset, polls.time, strict=True):
-        _judge(history, findings, partition, value, offset, time)
+        _check_record(history, findings, partition, value, offset, time)
     for partition, log in sorted(history.final.items()):
         for offset, value, _ in log.rows():
-            _judge(history, findings, partition, value, offset, NEVER)
+            _check_record(history, findings, partition, value, offset, NEVER)
     return findings
 
 
-def _judge(history: History, findings: Findings, partition: int, value: int, offset: int, time: int) -> None:
+def _check_record(history: History, findings: Findings, partition: int, value: int, offset: int, time: int) -> None:
     findings.examined += 1
     row = history.sent_row(value)
     sends = history.sends
@@ -223,7 +223,7 @@ def _judge(history: History, findings: Findings, partition: int, value: int, off
     elif sends.partition[row] != partition and partition not in history.copies:
         findings.add(f"{where}: {history.value(value)} was sent to {history.name(sends.partition[row])}")
     elif sends.invoked[row] > time:
-        findings.add(f"{where}: {history.value(value)} was read at {seconds(time)}, before it was sent")
+        findings.add(f"{where}: {history.value(value)} was read at {format_seconds(time)}, before it was sent")
     elif sends.outcome[row] == Outcome.FAIL:
         findings.add(
             f"{where}: {history.value(value)} is in the log, although its producer got an error saying that it was not "
@@ -247,7 +247,7 @@ def no_dirty_read(history: History, bounds: Bounds) -> Findings:
             instead = "nothing" if stored is None else history.value(stored)
             findings.add(
                 f"{history.name(partition)} offset {offset}: {history.value(value)} was delivered to a consumer at "
-                f"{seconds(time)}, but the offset now holds {instead}"
+                f"{format_seconds(time)}, but the offset now holds {instead}"
             )
     return findings
 

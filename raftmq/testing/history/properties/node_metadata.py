@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 
 from raftmq.testing.history.history import History, Metadata, Resources
-from raftmq.testing.history.properties.check_result import Findings, seconds
+from raftmq.testing.history.properties.check_result import Findings, format_seconds
 
 
 def metadata_versions(history: History) -> Findings:
@@ -23,15 +23,16 @@ def metadata_versions(history: History) -> Findings:
         before = newest.get((metadata.node, metadata.store, metadata.boot), 0)
         if metadata.version < before:
             findings.add(
-                f"node {metadata.node} served metadata version {metadata.version} at {seconds(metadata.time)}, after "
-                f"version {before}"
+                f"node {metadata.node} served metadata version {metadata.version} at {format_seconds(metadata.time)}, "
+                f"after version {before}"
             )
         newest[metadata.node, metadata.store, metadata.boot] = max(before, metadata.version)
         other = first.setdefault(metadata.version, metadata)
         if (metadata.topics, metadata.nodes, metadata.digest) != (other.topics, other.nodes, other.digest):
             findings.add(
-                f"metadata version {metadata.version} differs between node {other.node} (at {seconds(other.time)}) and "
-                f"node {metadata.node} (at {seconds(metadata.time)}): {_difference(other, metadata)}"
+                f"metadata version {metadata.version} differs between node {other.node} (at "
+                f"{format_seconds(other.time)}) and node {metadata.node} (at {format_seconds(metadata.time)}): "
+                f"{_difference(other, metadata)}"
             )
     versions = {served.node: served.version for served in history.metadata if served.is_last}
     if len(set(versions.values())) > 1:
@@ -59,15 +60,15 @@ def assignments(history: History) -> Findings:
         # `metadata_versions` checks that nodes with the same version report the same metadata.
         if (served.version, served.is_last) not in judged:
             judged.add((served.version, served.is_last))
-            _assigned(findings, served)
+            _check_assignments(findings, served)
     return findings
 
 
-def _assigned(findings: Findings, served: Metadata) -> None:
+def _check_assignments(findings: Findings, served: Metadata) -> None:
     for name, topic in sorted(served.topics.items()):
         for partition, replicas in enumerate(topic.replicas):
             findings.examined += 1
-            where = f"{name}/{partition}, in metadata version {served.version} at {seconds(served.time)},"
+            where = f"{name}/{partition}, in metadata version {served.version} at {format_seconds(served.time)},"
             if len(set(replicas)) != len(replicas):
                 findings.add(f"{where} is assigned to one node twice: {list(replicas)}")
             if unknown := [node for node in replicas if node not in served.nodes]:
@@ -89,12 +90,12 @@ def incarnations(history: History) -> Findings:
         if process != served.process:
             findings.add(
                 f"processes {process} and {served.process} both served with boot count {served.boot} as node "
-                f"{served.node}, the latter at {seconds(served.time)}"
+                f"{served.node}, the latter at {format_seconds(served.time)}"
             )
         if served.boot < newest.get((served.node, served.store), 0):
             findings.add(
-                f"node {served.node} served with boot count {served.boot} at {seconds(served.time)}, after boot count "
-                f"{newest[served.node, served.store]}"
+                f"node {served.node} served with boot count {served.boot} at {format_seconds(served.time)}, after boot "
+                f"count {newest[served.node, served.store]}"
             )
         newest[served.node, served.store] = max(served.boot, newest.get((served.node, served.store), 0))
     return findings

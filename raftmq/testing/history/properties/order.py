@@ -6,7 +6,7 @@ import heapq
 from collections.abc import Iterator
 
 from raftmq.testing.history.history import History, Outcome
-from raftmq.testing.history.properties.check_result import Findings, seconds
+from raftmq.testing.history.properties.check_result import Findings, format_seconds
 from raftmq.testing.history.properties.recovery_limits import Bounds
 
 
@@ -34,9 +34,9 @@ def real_time_order(history: History) -> Findings:
             if sends.offset[best] >= sends.offset[row]:
                 findings.add(
                     f"{history.name(sends.partition[row])}: {history.value(sends.value[best])} was acknowledged at "
-                    f"offset {sends.offset[best]} at {seconds(sends.returned[best])}, but "
-                    f"{history.value(sends.value[row])}, which was sent later at {seconds(sends.invoked[row])}, got "
-                    f"offset {sends.offset[row]}"
+                    f"offset {sends.offset[best]} at {format_seconds(sends.returned[best])}, but "
+                    f"{history.value(sends.value[row])}, which was sent later at {format_seconds(sends.invoked[row])}, "
+                    f"got offset {sends.offset[row]}"
                 )
     return findings
 
@@ -89,12 +89,12 @@ def fencing(history: History) -> Findings:
     """
     findings = Findings()
     if history.fences:
-        _fenced_acknowledged(history, findings)
-        _fenced_stored(history, findings)
+        _check_fenced_acks(history, findings)
+        _check_stored_epochs(history, findings)
     return findings
 
 
-def _fenced_acknowledged(history: History, findings: Findings) -> None:
+def _check_fenced_acks(history: History, findings: Findings) -> None:
     """Check that no record of an old epoch is acknowledged if it was sent after the acknowledgement of a newer
     epoch."""
     sends = history.sends
@@ -115,12 +115,12 @@ def _fenced_acknowledged(history: History, findings: Findings) -> None:
         if epoch < newest.get((producer, sends.partition[row]), -1):
             findings.add(
                 f"{history.name(sends.partition[row])}: {history.value(sends.value[row])} of producer epoch {epoch} "
-                f"was acknowledged, although it was sent at {seconds(sends.invoked[row])}, after a newer epoch had "
-                "been acknowledged"
+                f"was acknowledged, although it was sent at {format_seconds(sends.invoked[row])}, after a newer epoch "
+                f"had been acknowledged"
             )
 
 
-def _fenced_stored(history: History, findings: Findings) -> None:
+def _check_stored_epochs(history: History, findings: Findings) -> None:
     """Check that a producer's epochs never decrease along the log."""
     for partition, log in sorted(history.final.items()):
         newest: dict[str, int] = {}
@@ -155,7 +155,7 @@ def poll_order(history: History) -> Findings:
         findings.examined += 1
         if offset == before + 1:
             continue
-        who = f"{history.name(partition)}: {history.readers.names[reader]}, at {seconds(time)},"
+        who = f"{history.name(partition)}: {history.readers.names[reader]}, at {format_seconds(time)},"
         if offset <= before:
             findings.add(f"{who} received offset {offset} after offset {before}")
         elif (skipped := _first_skipped(history, partition, before, offset)) is not None:
@@ -182,7 +182,7 @@ def latest_offset(history: History) -> Findings:
     """
     # Sweep over time, and compare each answer with the highest end that clients knew before the request.
     findings = Findings()
-    facts = heapq.merge(_acknowledged(history), _read(history), _reported(history))
+    facts = heapq.merge(_acknowledged_offsets(history), _read(history), _reported_offsets(history))
     coming = next(facts, None)
     least: dict[int, Fact] = {}
     for question in sorted(history.latest):
@@ -200,14 +200,14 @@ def latest_offset(history: History) -> Findings:
             )
         if fact is not None and question.high_watermark < fact[2]:
             findings.add(
-                f"{history.name(question.partition)}: a request at {seconds(question.invoked)} returned the end offset "
-                f"{question.high_watermark}, but records before offset {fact[2]} had been {fact[3]} at "
-                f"{seconds(fact[0])}"
+                f"{history.name(question.partition)}: a request at {format_seconds(question.invoked)} returned the end "
+                f"offset {question.high_watermark}, but records before offset {fact[2]} had been {fact[3]} at "
+                f"{format_seconds(fact[0])}"
             )
     return findings
 
 
-def _acknowledged(history: History) -> Iterator[Fact]:
+def _acknowledged_offsets(history: History) -> Iterator[Fact]:
     sends = history.sends
     rows = (row for row, outcome in enumerate(sends.outcome) if outcome == Outcome.OK and sends.offset[row] >= 0)
     for row in sorted(rows, key=sends.returned.__getitem__):
@@ -220,7 +220,7 @@ def _read(history: History) -> Iterator[Fact]:
         yield time, partition, offset + 1, "read"
 
 
-def _reported(history: History) -> Iterator[Fact]:
+def _reported_offsets(history: History) -> Iterator[Fact]:
     for answer in sorted(history.latest, key=lambda operation: operation.returned):
         yield answer.returned, answer.partition, answer.high_watermark, "reported"
 
@@ -233,7 +233,7 @@ def epoch_order(history: History) -> Findings:
     findings = Findings()
     _along_offsets(history, findings)
     _as_acknowledged(history, findings)
-    _one_leader(history, findings)
+    _check_one_leader(history, findings)
     return findings
 
 
@@ -263,7 +263,7 @@ def _as_acknowledged(history: History, findings: Findings) -> None:
                 )
 
 
-def _one_leader(history: History, findings: Findings) -> None:
+def _check_one_leader(history: History, findings: Findings) -> None:
     # Keyed by group, not by partition: a new topic with the name of a deleted topic counts its epochs from the start.
     leaders: dict[tuple[int, int], int] = {}
     newest: dict[tuple[int, int], int] = {}
@@ -274,13 +274,13 @@ def _one_leader(history: History, findings: Findings) -> None:
             if other != observation.node:
                 findings.add(
                     f"{partition}: nodes {other} and {observation.node} were both leader in epoch {term}, the latter "
-                    f"at {seconds(observation.time)}"
+                    f"at {format_seconds(observation.time)}"
                 )
             before = newest.get((observation.node, group), 0)
             if term < before:
                 findings.add(
-                    f"{partition}: node {observation.node} was leader in epoch {term} at {seconds(observation.time)}, "
-                    f"after epoch {before}"
+                    f"{partition}: node {observation.node} was leader in epoch {term} at "
+                    f"{format_seconds(observation.time)}, after epoch {before}"
                 )
             newest[observation.node, group] = max(term, before)
 
@@ -304,8 +304,8 @@ def log_start(history: History, bounds: Bounds) -> Findings:
             done += 1
         findings.examined += 1
         where = (
-            f"{history.name(question.partition)}: a request at {seconds(question.invoked)} returned the log start "
-            "offset"
+            f"{history.name(question.partition)}: a request at {format_seconds(question.invoked)} returned the log "
+            f"start offset"
         )
         if question.log_start < highest.get(question.partition, 0):
             findings.add(f"{where} {question.log_start}, but an earlier one returned {highest[question.partition]}")

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 from raftmq.testing.history.history import History
 from raftmq.testing.history.properties.application import find_takeovers
-from raftmq.testing.history.properties.check_result import Findings, seconds
+from raftmq.testing.history.properties.check_result import Findings, format_seconds
 from raftmq.testing.history.properties.recovery_limits import Bounds, WaitLimit, judge_time
 from raftmq.testing.history.waits import Wait, find_client_waits, find_longest, find_standstills, list_clients
 
@@ -48,7 +48,7 @@ def find_stalls(history: History, limit: WaitLimit, *, certain: bool = False) ->
 
 
 def describe_wait(wait: Wait) -> str:
-    when = f"from {seconds(wait.begin)} to {seconds(wait.end)}"
+    when = f"from {format_seconds(wait.begin)} to {format_seconds(wait.end)}"
     return f"{wait.client} waited {wait.seconds:.1f} s {wait.purpose}, {when}"
 
 

@@ -22,7 +22,7 @@ from raftmq.testing.history.history import (
     Settlement,
     Value,
 )
-from raftmq.testing.history.properties.check_result import Findings, seconds
+from raftmq.testing.history.properties.check_result import Findings, format_seconds
 
 
 def _messages(history: History) -> Iterator[tuple[Queue, list[Delivery]]]:
@@ -47,23 +47,23 @@ def queue_tokens(history: History) -> Findings:
             if position and deliveries[position - 1].lease == delivery.lease:
                 findings.add(
                     f"{queue.name}, {delivery}: lease {delivery.lease} was granted twice, the second time at "
-                    f"{seconds(delivery.time)}"
+                    f"{format_seconds(delivery.time)}"
                 )
-            _settlements(queue, delivery, deliveries[position + 1 :], findings)
+            _check_settlements(queue, delivery, deliveries[position + 1 :], findings)
     return findings
 
 
-def _settlements(queue: Queue, delivery: Delivery, newer: Sequence[Delivery], findings: Findings) -> None:
+def _check_settlements(queue: Queue, delivery: Delivery, newer: Sequence[Delivery], findings: Findings) -> None:
     taken: list[Settlement] = []
     maybe: set[str] = set()
     """The kinds of earlier settlements that may have been accepted."""
-    for settlement in queue.said(delivery):
+    for settlement in queue.settlements_of(delivery):
         if settlement.outcome == Outcome.OK and settlement.kind != "extend":
             findings.examined += 1
             if taken and taken[0].kind != settlement.kind and not queue.may_be_late(settlement):
                 findings.add(
                     f"{queue.name}, {delivery}: under lease {delivery.lease}, {settlement.kind} was accepted at "
-                    f"{seconds(settlement.returned)} although {taken[0].kind} had already been accepted"
+                    f"{format_seconds(settlement.returned)} although {taken[0].kind} had already been accepted"
                 )
             taken.append(settlement)
         outdated = next((new for new in newer if new.time < settlement.invoked), None)
@@ -71,8 +71,8 @@ def _settlements(queue: Queue, delivery: Delivery, newer: Sequence[Delivery], fi
         if settlement.outcome == Outcome.OK and outdated is not None and not is_excused:
             findings.add(
                 f"{queue.name}, {delivery}: {settlement.kind} under lease {delivery.lease}, sent at "
-                f"{seconds(settlement.invoked)}, was accepted although lease {outdated.lease} had been granted at "
-                f"{seconds(outdated.time)}"
+                f"{format_seconds(settlement.invoked)}, was accepted although lease {outdated.lease} had been granted "
+                f"at {format_seconds(outdated.time)}"
             )
         if settlement.outcome != Outcome.FAIL and settlement.kind != "extend":
             maybe.add(settlement.kind)
@@ -89,7 +89,7 @@ def queue_no_redelivery(history: History) -> Findings:
             (
                 settlement
                 for delivery in deliveries
-                for settlement in queue.said(delivery)
+                for settlement in queue.settlements_of(delivery)
                 if settlement.kind in CLOSING and settlement.outcome == Outcome.OK and not queue.may_be_late(settlement)
             ),
             None,
@@ -101,8 +101,8 @@ def queue_no_redelivery(history: History) -> Findings:
             if given.lease > closed.lease:
                 findings.add(
                     f"{queue.name}, {given}: {closed.kind} under lease {closed.lease} was accepted at "
-                    f"{seconds(closed.returned)}, but the message was delivered again under lease {given.lease} at "
-                    f"{seconds(given.time)}"
+                    f"{format_seconds(closed.returned)}, but the message was delivered again under lease {given.lease} "
+                    f"at {format_seconds(given.time)}"
                 )
     return findings
 
@@ -128,14 +128,16 @@ def queue_no_vanish(history: History) -> Findings:
     }
     for queue in history.queues.values():
         if queue.counts:
-            _vanished(queue, acknowledged, stored, findings)
+            _check_vanished(queue, acknowledged, stored, findings)
         elif queue.deliveries:
             findings.unclear.append(f"{queue.name}: the final state of the queue could not be read")
     return findings
 
 
-def _vanished(queue: Queue, acknowledged: dict[int, Message], stored: dict[Message, int], findings: Findings) -> None:
-    done = queue.taken("ack", Outcome.OK, Outcome.INFO)
+def _check_vanished(
+    queue: Queue, acknowledged: dict[int, Message], stored: dict[Message, int], findings: Findings
+) -> None:
+    done = queue.messages_with_outcome("ack", Outcome.OK, Outcome.INFO)
     values = {stored[message] for message in done if message in stored}
     values |= {delivery.value for delivery in queue.deliveries if delivery.message in done}
     values |= {left.value for left in queue.left.values() if left.state == "parked"}
@@ -167,13 +169,13 @@ def queue_attempts(history: History) -> Findings:
     findings = Findings()
     for queue in history.queues.values():
         for deliveries in queue.by_message.values():
-            _deliveries(queue, deliveries, findings)
+            _check_deliveries(queue, deliveries, findings)
         if queue.counts:
-            _parked(queue, findings)
+            _check_dead_letters(queue, findings)
     return findings
 
 
-def _deliveries(queue: Queue, deliveries: Sequence[Delivery], findings: Findings) -> None:
+def _check_deliveries(queue: Queue, deliveries: Sequence[Delivery], findings: Findings) -> None:
     least = most = last = 0
     may_repeat = False
     for position, delivery in enumerate(deliveries):
@@ -192,18 +194,18 @@ def _deliveries(queue: Queue, deliveries: Sequence[Delivery], findings: Findings
             )
         last = max(last, delivery.attempt)
         may_repeat = queue.attempts_repeat and all(
-            settlement.outcome != Outcome.OK for settlement in queue.said(delivery)
+            settlement.outcome != Outcome.OK for settlement in queue.settlements_of(delivery)
         )
-        low, high = _failed(queue, delivery)
+        low, high = _failure_count_range(queue, delivery)
         least = least + low
         most = most + high
 
 
-def _failed(queue: Queue, delivery: Delivery) -> tuple[int, int]:
+def _failure_count_range(queue: Queue, delivery: Delivery) -> tuple[int, int]:
     """Return the minimum and maximum amount by which this delivery can have increased the message's failure count."""
     ended = [
         settlement
-        for settlement in queue.said(delivery)
+        for settlement in queue.settlements_of(delivery)
         if settlement.kind != "extend" and settlement.outcome != Outcome.FAIL
     ]
     sure = [result for result in ended if result.outcome == Outcome.OK and not queue.may_be_late(result)]
@@ -213,19 +215,19 @@ def _failed(queue: Queue, delivery: Delivery) -> tuple[int, int]:
     return (0, 1) if ended else (expired, expired)
 
 
-def _parked(queue: Queue, findings: Findings) -> None:
+def _check_dead_letters(queue: Queue, findings: Findings) -> None:
     limit = queue.attempts_max
-    acked_late = queue.taken("ack", Outcome.OK, Outcome.INFO) if queue.late_acks else ()
+    acked_late = queue.messages_with_outcome("ack", Outcome.OK, Outcome.INFO) if queue.late_acks else ()
     for message, left in queue.left.items():
         if left.state == "parked" and left.reason in AT_LIMIT:
             findings.examined += 1
             if left.failures != limit:
                 findings.add(
-                    f"{_named(queue, message)}: the message was parked as {left.reason} after {left.failures} "
+                    f"{_format_message(queue, message)}: the message was parked as {left.reason} after {left.failures} "
                     f"failures; the limit is {limit}"
                 )
     for delivery in queue.deliveries:
-        for settlement in queue.said(delivery):
+        for settlement in queue.settlements_of(delivery):
             if settlement.outcome != Outcome.OK or settlement.kind not in ("retry", "park"):
                 continue
             findings.examined += 1
@@ -254,45 +256,45 @@ def queue_leases(history: History) -> Findings:
     for queue, deliveries in _messages(history):
         for position, delivery in enumerate(deliveries):
             findings.examined += 1
-            until = _until(queue, delivery)
+            until = _lease_end_time(queue, delivery)
             following = deliveries[position + 1 :]
             overlapping = next((new for new in following if delivery.time <= new.time < until), None)
             if overlapping is not None:
                 findings.add(
                     f"{queue.name}, {delivery}: {delivery.client} held the message under lease {delivery.lease} from "
-                    f"{seconds(delivery.time)} until {seconds(until)}, but {overlapping.client} received it under "
-                    f"lease {overlapping.lease} at {seconds(overlapping.time)}"
+                    f"{format_seconds(delivery.time)} until {format_seconds(until)}, but {overlapping.client} received "
+                    f"it under lease {overlapping.lease} at {format_seconds(overlapping.time)}"
                 )
             if queue.late_acks:
-                _late(queue, delivery, following, findings)
+                _check_late_ack(queue, delivery, following, findings)
     return findings
 
 
-def _late(queue: Queue, delivery: Delivery, following: Sequence[Delivery], findings: Findings) -> None:
+def _check_late_ack(queue: Queue, delivery: Delivery, following: Sequence[Delivery], findings: Findings) -> None:
     """Check that no other worker held a message when its late acknowledgement was accepted, or received it later.
 
     It was accepted by `returned`, so a lease that certainly lasts longer was either held at that moment or granted
     afterwards.
     """
-    for settlement in queue.said(delivery):
+    for settlement in queue.settlements_of(delivery):
         if settlement.kind == "ack" and settlement.outcome == Outcome.OK:
             findings.examined += 1
             for new in following:
-                if max(new.time, settlement.returned) < _until(queue, new):
+                if max(new.time, settlement.returned) < _lease_end_time(queue, new):
                     findings.add(
                         f"{queue.name}, {delivery}: ack under lease {delivery.lease} was accepted at "
-                        f"{seconds(settlement.returned)}, but {new.client} held the message after that under lease "
-                        f"{new.lease}"
+                        f"{format_seconds(settlement.returned)}, but {new.client} held the message after that under "
+                        f"lease {new.lease}"
                     )
 
 
-def _until(queue: Queue, delivery: Delivery) -> int:
+def _lease_end_time(queue: Queue, delivery: Delivery) -> int:
     """Return the time at which the worker stopped holding the message's lease, by the worker's own clock.
 
     Sending any settlement other than an extension ends this time. An extension of this message alone may shorten it.
     """
     until = delivery.until
-    for settlement in queue.said(delivery):
+    for settlement in queue.settlements_of(delivery):
         if settlement.kind != "extend":
             return min(until, settlement.invoked)
         if settlement.alone_us is not None and settlement.outcome != Outcome.FAIL:
@@ -319,7 +321,9 @@ def queue_counts(history: History) -> Findings:
                 continue
             findings.examined += 1
             stored = numbers[partition].high_watermark - counts["start"]
-            if history.partitions.of(partition) in history.sparse:  # markers and aborted records are not messages
+            if (
+                history.partitions.number_for(partition) in history.sparse
+            ):  # markers and aborted records are not messages
                 stored = sum(offset >= counts["start"] for offset in numbers[partition].offset)
             counted = sum(counts[state] for state in STATES)
             if counted != stored:
@@ -328,7 +332,7 @@ def queue_counts(history: History) -> Findings:
                     f"{queue.name}, {partition}: {stored} records are stored, but the counts add up to {counted}: "
                     f"{parts}"
                 )
-            _settled(queue, partition, counts["acked"], counts["retried"], findings)
+            _check_settlement_counts(queue, partition, counts["acked"], counts["retried"], findings)
             parked = sum(left.partition == partition and left.state == "parked" for left in queue.left.values())
             if parked != counts["parked"]:
                 findings.add(
@@ -338,7 +342,7 @@ def queue_counts(history: History) -> Findings:
     return findings
 
 
-def _settled(queue: Queue, partition: str, acked: int, retried: int, findings: Findings) -> None:
+def _check_settlement_counts(queue: Queue, partition: str, acked: int, retried: int, findings: Findings) -> None:
     for kind, counted in (("ack", acked), ("retry", retried)):
         tokens = [
             (settlement.token, settlement.outcome)
@@ -367,12 +371,12 @@ def queue_key_order(history: History) -> Findings:
     findings = Findings()
     for queue in history.queues.values():
         if queue.ordered:
-            _key_order(queue, findings)
+            _check_key_order(queue, findings)
     return findings
 
 
-def _key_order(queue: Queue, findings: Findings) -> None:
-    closed = _closed(queue)
+def _check_key_order(queue: Queue, findings: Findings) -> None:
+    closed = _earliest_settlement_times(queue)
     last: dict[tuple[str, str], Delivery] = {}
     furthest: dict[tuple[str, str], tuple[int, int]] = {}
     """For each key, the highest offset that is certainly acknowledged or dead-lettered, and since when."""
@@ -389,7 +393,7 @@ def _key_order(queue: Queue, findings: Findings) -> None:
         findings.examined += 1
         where = (
             f"{queue.name}, {delivery}, key {delivery.key!r}: the delivery under lease {delivery.lease} at "
-            f"{seconds(delivery.time)}"
+            f"{format_seconds(delivery.time)}"
         )
         if queue.key_runs and delivery.offset <= before.offset:
             if done > delivery.offset and since < delivery.time:
@@ -406,13 +410,13 @@ def _closed_in_time(queue: Queue, delivery: Delivery) -> int | None:
     """Return when the worker got the confirmation of an acknowledgement or dead-letter request that it sent within the
     original lease, or None if it got none.
     """
-    for settlement in queue.said(delivery):
+    for settlement in queue.settlements_of(delivery):
         if settlement.kind in CLOSING and settlement.outcome == Outcome.OK and settlement.invoked < delivery.until:
             return settlement.returned
     return None
 
 
-def _closed(queue: Queue) -> dict[Message, int]:
+def _earliest_settlement_times(queue: Queue) -> dict[Message, int]:
     """Return the earliest time at which a worker may have acknowledged or dead-lettered each delivered message.
 
     Messages that ended up dead-lettered or dropped are left out, because only the broker knows when their last lease
@@ -434,7 +438,7 @@ def _closed(queue: Queue) -> dict[Message, int]:
 
 def _may_fail_at(queue: Queue, delivery: Delivery) -> list[int]:
     """Return the times from which a delivery may have failed, through a retry or the expiry of its lease."""
-    settlements = [settlement for settlement in queue.said(delivery) if settlement.outcome != Outcome.FAIL]
+    settlements = [settlement for settlement in queue.settlements_of(delivery) if settlement.outcome != Outcome.FAIL]
     retries = [settlement.invoked for settlement in settlements if settlement.kind == "retry"]
     changed = [
         settlement.invoked + settlement.alone_us for settlement in settlements if settlement.alone_us is not None
@@ -460,7 +464,7 @@ def queue_effectively_once(history: History) -> Findings:
     for queue in history.queues.values():
         judge_results(queue, stored, findings)
         if wanted and queue.counts:
-            _lost(queue, stored, whole, findings)
+            _check_lost_results(queue, stored, whole, findings)
     return findings
 
 
@@ -478,19 +482,20 @@ def judge_results(queue: Queue, stored: Mapping[Value, int], findings: Findings)
             continue
         findings.examined += 1
         first, *others = stored_results.values()
-        where = f"{_named(queue, message)}: its output record, {_placed(first, stored)}, is in the log"
+        where = f"{_format_message(queue, message)}: its output record, {_format_result(first, stored)}, is in the log"
         newer = next((delivery for delivery in queue.by_message.get(message, ()) if delivery.lease > first.lease), None)
         if others:
-            findings.add(f"{where}, and so is another one, {_placed(others[0], stored)}")
+            findings.add(f"{where}, and so is another one, {_format_result(others[0], stored)}")
         elif newer is not None:
             findings.add(
-                f"{where}, but the message was delivered again under lease {newer.lease} at {seconds(newer.time)}"
+                f"{where}, but the message was delivered again under lease {newer.lease} at "
+                f"{format_seconds(newer.time)}"
             )
         elif message in queue.left:
             findings.add(f"{where}, but the message is {queue.left[message].state} instead of done")
 
 
-def _lost(queue: Queue, stored: Mapping[Value, int], whole: Container[str], findings: Findings) -> None:
+def _check_lost_results(queue: Queue, stored: Mapping[Value, int], whole: Container[str], findings: Findings) -> None:
     """Check that no result is lost: if a message is finished and every acknowledgement of it also published a result,
     one of those results must be in the log.
 
@@ -506,9 +511,9 @@ def _lost(queue: Queue, stored: Mapping[Value, int], whole: Container[str], find
         if not any(settlement.results[0] in stored for settlement in settlements):
             last = next((settlement for settlement in settlements if settlement.outcome == Outcome.OK), settlements[-1])
             findings.add(
-                f"{_named(queue, message)}: the message is done, but its output record is not in the log: value "
-                f"{last.results[0]!r}, published under lease {last.lease} at {seconds(last.invoked)}, with outcome "
-                f"{last.outcome.name}"
+                f"{_format_message(queue, message)}: the message is done, but its output record is not in the log: "
+                f"value {last.results[0]!r}, published under lease {last.lease} at {format_seconds(last.invoked)}, "
+                f"with outcome {last.outcome.name}"
             )
 
 
@@ -521,11 +526,11 @@ def _acknowledgements(queue: Queue) -> dict[Message, list[Settlement]]:
     return by_message
 
 
-def _named(queue: Queue, message: Message) -> str:
+def _format_message(queue: Queue, message: Message) -> str:
     return f"{queue.name}, {message[0]} offset {message[1]}"
 
 
-def _placed(settlement: Settlement, stored: Mapping[Value, int]) -> str:
+def _format_result(settlement: Settlement, stored: Mapping[Value, int]) -> str:
     value = settlement.results[0]
     return f"value {value!r} at offset {stored[value]} under lease {settlement.lease}"
 
@@ -537,11 +542,11 @@ def queue_schedule(history: History) -> Findings:
     """
     findings = Findings()
     for queue in history.queues.values() if history.due else ():
-        _early(queue, history.due, findings)
+        _check_early_delivery(queue, history.due, findings)
     return findings
 
 
-def _early(queue: Queue, due: dict[int, int], findings: Findings) -> None:
+def _check_early_delivery(queue: Queue, due: dict[int, int], findings: Findings) -> None:
     lowest: dict[str, int] = {}
     """For each partition: the lowest lease number among the messages with higher offsets."""
     for (partition, _), (first, *_) in reversed(queue.by_message.items()):
@@ -552,6 +557,6 @@ def _early(queue: Queue, due: dict[int, int], findings: Findings) -> None:
         findings.examined += behind < first.lease
         if first.time < due[first.value]:
             findings.add(
-                f"{queue.name}, {first}: the message was due at {seconds(due[first.value])}, but {first.client} "
-                f"received it at {seconds(first.time)}, under lease {first.lease}"
+                f"{queue.name}, {first}: the message was due at {format_seconds(due[first.value])}, but {first.client} "
+                f"received it at {format_seconds(first.time)}, under lease {first.lease}"
             )

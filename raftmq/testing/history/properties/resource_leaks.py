@@ -54,7 +54,7 @@ def growth(history: History) -> Findings:
         early, late = quarters
         limits = ALLOWED_INCREASE | {"tasks": TASKS}
         if not history.bulk.retained:
-            limits["disk_bytes"] = _disk_allowance(_between(history.sends.invoked, early[0].time, late[-1].time))
+            limits["disk_bytes"] = _disk_allowance(_count_between(history.sends.invoked, early[0].time, late[-1].time))
         for name, allowed in limits.items():
             before = _minimum(early, name)
             after = _minimum(late, name)
@@ -79,7 +79,7 @@ def cluster_levels(history: History) -> ClusterLevels | None:
     early, late = quarters
     written, records = zip(_calm_writes(history, early), _calm_writes(history, late), strict=True)
     used = min(sample.used_bytes for sample in early), min(sample.used_bytes for sample in late)
-    return ClusterLevels(used, written, records, _between(history.sends.invoked, early[0].time, late[-1].time))
+    return ClusterLevels(used, written, records, _count_between(history.sends.invoked, early[0].time, late[-1].time))
 
 
 def _check_writes(levels: ClusterLevels, findings: Findings) -> bool:
@@ -99,7 +99,7 @@ def _calm_writes(history: History, samples: Sequence[Disks]) -> tuple[int, int]:
         if not any(begin < second.time and first.time < end for begin, end in history.fault_spans):
             written += second.written_bytes - first.written_bytes
             records += sum(
-                _between(times, first.time, second.time) for times in (history.sends.invoked, history.bulk.times)
+                _count_between(times, first.time, second.time) for times in (history.sends.invoked, history.bulk.times)
             )
     return written, records
 
@@ -122,7 +122,7 @@ def _disk_allowance(sent: int) -> int:
     return DISK_BYTES + DISK_BYTES_PER_RECORD * sent
 
 
-def _between(times: Sequence[int], begin: int, end: int) -> int:
+def _count_between(times: Sequence[int], begin: int, end: int) -> int:
     return bisect_left(times, end) - bisect_left(times, begin)
 
 

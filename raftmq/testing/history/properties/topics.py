@@ -10,7 +10,7 @@ from operator import attrgetter
 from typing import NamedTuple
 
 from raftmq.testing.history.history import NEVER, History, Outcome, TopicOperation
-from raftmq.testing.history.properties.check_result import Findings, seconds
+from raftmq.testing.history.properties.check_result import Findings, format_seconds
 
 KNOWS_AGAIN_US = 5_000_000
 """How long after a fault a node may need to receive the changes that it missed."""
@@ -18,7 +18,7 @@ HEARD_WITHIN_US = 1_000_000
 """How long a node without a fault may need to receive a change that another node has acknowledged."""
 
 
-class _Known(NamedTuple):
+class _KnownPeriod(NamedTuple):
     """A period in which a topic is known to exist, or known not to exist, after it was created or deleted.
 
     It applies to listings that are requested between ``begin`` and ``end``, and answered by ``until``. After that, an
@@ -43,17 +43,17 @@ def topics(history: History) -> Findings:
     for operation in history.topics:
         if operation.action != "list" and operation.outcome is not Outcome.FAIL:
             by_name.setdefault(operation.topic, []).append(operation)
-    known_states: list[_Known] = []
+    known_states: list[_KnownPeriod] = []
     for name, changes in sorted(by_name.items()):
         made, deleted = ([c for c in changes if c.action == action] for action in ("create", "delete"))
         _one_creation_wins(findings, name, made, deleted)
-        known_states += [*_known(made, deleted), *_known(deleted, made)]
+        known_states += [*_known_periods(made, deleted), *_known_periods(deleted, made)]
     _check_listings(findings, known_states, _undisturbed_listings(history))
     _ids_are_unique(history, findings)
     return findings
 
 
-def _ends(change: TopicOperation) -> int:
+def _latest_effect_time(change: TopicOperation) -> int:
     """Return the latest time at which a topic creation or deletion can have taken effect.
 
     A change with an unknown outcome may happen at any time, even long after its client gave up.
@@ -61,7 +61,7 @@ def _ends(change: TopicOperation) -> int:
     return change.returned if change.outcome is Outcome.OK else NEVER
 
 
-def _certain(changes: Iterable[TopicOperation]) -> Iterator[TopicOperation]:
+def _successful_changes(changes: Iterable[TopicOperation]) -> Iterator[TopicOperation]:
     return (change for change in changes if change.outcome is Outcome.OK)
 
 
@@ -69,40 +69,41 @@ def _one_creation_wins(
     findings: Findings, name: str, made: Sequence[TopicOperation], deleted: Sequence[TopicOperation]
 ) -> None:
     deleted = sorted(deleted, key=attrgetter("invoked"))
-    ended = list(accumulate(map(_ends, deleted), max))
-    for earlier, later in pairwise(sorted(_certain(made), key=attrgetter("invoked"))):
+    ended = list(accumulate(map(_latest_effect_time, deleted), max))
+    for earlier, later in pairwise(sorted(_successful_changes(made), key=attrgetter("invoked"))):
         findings.examined += 1
         # Look for a deletion that may have happened between the two creations. It must have begun before the later
         # creation returned; a deletion with unknown outcome may have happened, too.
         began = bisect_left(deleted, later.returned, key=attrgetter("invoked"))
         if not began or ended[began - 1] <= earlier.invoked:
             findings.add(
-                f"topic {name} was created twice, at {seconds(earlier.returned)} and {seconds(later.returned)}"
+                f"topic {name} was created twice, at {format_seconds(earlier.returned)} and "
+                f"{format_seconds(later.returned)}"
             )
 
 
-def _known(changes: Sequence[TopicOperation], opposed: Sequence[TopicOperation]) -> Iterator[_Known]:
+def _known_periods(changes: Sequence[TopicOperation], opposed: Sequence[TopicOperation]) -> Iterator[_KnownPeriod]:
     """Yield the periods in which a topic certainly exists after a creation, or is certainly absent after a deletion.
 
     `changes` are the topic's creations and `opposed` its deletions, or the other way round.
     """
-    opposed = sorted(opposed, key=_ends)
+    opposed = sorted(opposed, key=_latest_effect_time)
     # For each position: the earliest start among the opposed changes from this position on.
     begins = [*accumulate((change.invoked for change in reversed(opposed)), min, initial=NEVER)][::-1]
-    certain = sorted(_certain(changes), key=_ends)
+    certain = sorted(_successful_changes(changes), key=_latest_effect_time)
     for position, change in enumerate(certain):
         end = certain[position + 1].returned if position + 1 < len(certain) else NEVER
-        until = begins[bisect_right(opposed, change.invoked, key=_ends)]
+        until = begins[bisect_right(opposed, change.invoked, key=_latest_effect_time)]
         if change.returned + HEARD_WITHIN_US < min(end, until):
-            yield _Known(change.returned + HEARD_WITHIN_US, end, until, change)
+            yield _KnownPeriod(change.returned + HEARD_WITHIN_US, end, until, change)
 
 
-def _check_listings(findings: Findings, known_states: list[_Known], listings: Iterable[TopicOperation]) -> None:
+def _check_listings(findings: Findings, known_states: list[_KnownPeriod], listings: Iterable[TopicOperation]) -> None:
     """Check that each topic listing includes the topics known to exist at that time, and omits those known to be
     deleted.
     """
     known_states.sort(key=attrgetter("begin"))
-    latest: dict[str, dict[str, _Known]] = {"create": {}, "delete": {}}
+    latest: dict[str, dict[str, _KnownPeriod]] = {"create": {}, "delete": {}}
     ends: list[tuple[int, str, str]] = []
     reached = 0
     for listing in sorted(listings, key=attrgetter("invoked")):
@@ -125,8 +126,8 @@ def _check_listings(findings: Findings, known_states: list[_Known], listings: It
         ):
             for name in sorted(names):
                 if listing.returned <= known_of[name].until:
-                    violation = wrong.format(seconds(known_of[name].change.returned))
-                    findings.add(f"topic {name}, {violation} at {seconds(listing.invoked)}")
+                    violation = wrong.format(format_seconds(known_of[name].change.returned))
+                    findings.add(f"topic {name}, {violation} at {format_seconds(listing.invoked)}")
 
 
 def _undisturbed_listings(history: History) -> Iterator[TopicOperation]:

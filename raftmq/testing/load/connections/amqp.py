@@ -8,7 +8,7 @@ from typing import Any
 
 from raftmq.protocols.amqp.wire import methods
 from raftmq.protocols.amqp.wire.methods import BODY, FRAME_HEAD, FRAME_OVERHEAD, METHOD
-from raftmq.testing.load.connections.base import Address, Connection, Queue, Rejected, Tally, User
+from raftmq.testing.load.connections.base import Address, LoadConnection, Queue, Rejected, Tally, User
 
 PREFETCH = 10
 _CHANNEL = 1
@@ -20,7 +20,7 @@ _REPLY = 0
 _END = -1
 
 
-class AmqpConnection(Connection):
+class AmqpConnection(LoadConnection):
     large_message_bytes = 8_000_000
 
     def __init__(self, address: Address, user: User, tally: Tally) -> None:
@@ -35,52 +35,54 @@ class AmqpConnection(Connection):
         user, password = self.address.login or (self._user.client_id, "unchecked")
         self._write(methods.PROTOCOL)
         await self._expect(_REPLY)
-        await self._ask(
+        await self._call_method(
             "connection.start_ok",
             properties={"capabilities": _CAPABILITIES},
             mechanism="PLAIN",
             response=f"\0{user}\0{password}".encode(),
             locale="en_US",
         )
-        self._tell("connection.tune_ok", channels=_CHANNEL, frame_bytes=_FRAME_BYTES)
-        await self._ask("connection.open", vhost=self.address.virtual_host)
-        await self._ask("channel.open")
-        await self._ask("confirm.select")
+        self._send_method("connection.tune_ok", channels=_CHANNEL, frame_bytes=_FRAME_BYTES)
+        await self._call_method("connection.open", vhost=self.address.virtual_host)
+        await self._call_method("channel.open")
+        await self._call_method("confirm.select")
 
     async def create(self, name: str) -> None:
-        await self._ask("queue.declare", name=name, durable=True, arguments={"x-queue-type": "quorum"})
+        await self._call_method("queue.declare", name=name, durable=True, arguments={"x-queue-type": "quorum"})
 
     async def delete(self, name: str) -> None:
-        await self._ask("queue.delete", name=name)
+        await self._call_method("queue.delete", name=name)
 
     async def send(self, queue: Queue, values: Sequence[bytes], *, compress: bool = False) -> None:
         publish = methods.encode("basic.publish", key=queue.name.encode())
         confirms = [self._expect(self._published + 1 + number) for number in range(len(values))]
         self._published += len(values)
-        self._write(b"".join(methods.content(_CHANNEL, publish, _PERSISTENT, value, _FRAME_BYTES) for value in values))
+        self._write(
+            b"".join(methods.content_frames(_CHANNEL, publish, _PERSISTENT, value, _FRAME_BYTES) for value in values)
+        )
         for confirm in confirms:
             await confirm
 
     async def consume(self, queues: Sequence[Queue], offsets: dict[Queue, int], *, decode: bool) -> None:
         self._acknowledges = True
-        await self._ask("basic.qos", count=PREFETCH)
+        await self._call_method("basic.qos", count=PREFETCH)
         await self.request_backlog(queues)
         await self._expect(_END)
 
     async def request_backlog(self, queues: Sequence[Queue]) -> None:
         for queue in queues:
-            self._tell("basic.consume", name=queue.name, tag=queue.name, no_wait=True)
+            self._send_method("basic.consume", name=queue.name, tag=queue.name, no_wait=True)
 
     async def hold(self, queue: Queue, until: float) -> None:
         await self.request_backlog([queue])
         await self._expect(_END)
 
-    def _tell(self, method: str, /, **values: Any) -> None:
+    def _send_method(self, method: str, /, **values: Any) -> None:
         channel = 0 if method.startswith("connection.") else _CHANNEL
         self._write(methods.frame(METHOD, channel, methods.encode(method, **values)))
 
-    def _ask(self, method: str, /, **values: Any) -> asyncio.Future[Any]:
-        self._tell(method, **values)
+    def _call_method(self, method: str, /, **values: Any) -> asyncio.Future[Any]:
+        self._send_method(method, **values)
         return self._expect(_REPLY)
 
     def _parse(self, data: bytearray) -> int:
@@ -94,7 +96,7 @@ class AmqpConnection(Connection):
             elif kind == BODY and self._arriving_tag:
                 self._tally.note_delivery(bytes(data[at + FRAME_HEAD.size : end - 1]))
                 if self._acknowledges:
-                    self._tell("basic.ack", tag=self._arriving_tag)
+                    self._send_method("basic.ack", tag=self._arriving_tag)
                 self._arriving_tag = 0
             at = end
         return at

@@ -87,7 +87,7 @@ class Tally:
         self.first_rejection = self.first_rejection or str(error)
 
 
-class Connection(asyncio.Protocol, ABC):
+class LoadConnection(asyncio.Protocol, ABC):
     """A connection to one node. Its coroutines raise Rejected or Closed, and have no timeout."""
 
     is_log: ClassVar[bool] = False

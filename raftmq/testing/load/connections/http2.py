@@ -9,7 +9,7 @@ from urllib.parse import unquote
 
 import hpack
 
-from raftmq.testing.load.connections.base import Address, Connection, Rejected, Tally, User
+from raftmq.testing.load.connections.base import Address, LoadConnection, Rejected, Tally, User
 
 CALLS_MAX = 500
 """The number of concurrent calls on a connection, as in the Python client."""
@@ -44,7 +44,7 @@ class _Stream:
     received: list[bytes] = field(default_factory=list)
 
 
-class Http2Connection(Connection):
+class Http2Connection(LoadConnection):
     def __init__(self, address: Address, user: User, tally: Tally) -> None:
         super().__init__(address, user, tally)
         self._calls = asyncio.Semaphore(CALLS_MAX)

@@ -23,7 +23,7 @@ from raftmq.testing.load.connections.base import (
     WORKER_GROUP,
     Address,
     Closed,
-    Connection,
+    LoadConnection,
     Queue,
     Rejected,
     Tally,
@@ -56,7 +56,7 @@ class NotLeader(Rejected):
     """The node does not lead a partition of the request."""
 
 
-class KafkaConnection(Connection):
+class KafkaConnection(LoadConnection):
     is_log = True
 
     def __init__(self, address: Address, user: User, tally: Tally) -> None:

@@ -11,7 +11,7 @@ from itertools import cycle
 from typing import Any
 
 from raftmq.protocols.sqs.attributes import ACCOUNT
-from raftmq.testing.load.connections.base import Address, Connection, Queue, Rejected, Tally, User
+from raftmq.testing.load.connections.base import Address, LoadConnection, Queue, Rejected, Tally, User
 
 BATCH_MAX = 10
 _WAIT_S = 5
@@ -19,7 +19,7 @@ _CONTENT_LENGTH = re.compile(rb"content-length: *(\d+)", re.IGNORECASE)
 _RESPONSE = 0
 
 
-class SqsConnection(Connection):
+class SqsConnection(LoadConnection):
     is_pipelined = False
 
     def __init__(self, address: Address, user: User, tally: Tally) -> None:

@@ -66,7 +66,7 @@ class Faults:
         self._network.heal_all()
         self._network.conditions.latency = self._fast
         unruly = self._network.conditions.is_unruly
-        self._network.conditions.calm()
+        self._network.conditions.disable_faults()
         for node in self._nodes:
             node.speed.hung = node.speed.full = False
             node.speed.sync = self._cluster.plan.sync
@@ -249,7 +249,7 @@ class Faults:
         Unsynced batches survive up to the torn one, which the next start truncates along with everything after it.
         """
         node = self._victim(step)
-        if node.process is None or not node.store.unsynced:
+        if node.process is None or not node.store.unsynced_batches:
             return False
         node.kill(silently=bool(step.picks[2] & 1))
         node.store.crash(torn=step.picks[1])
@@ -397,7 +397,7 @@ class Faults:
         if process is None or process.is_paused:
             return False
         process.pause()
-        self._network.stopped(process)
+        self._network.on_process_paused(process)
         self._later(step.length, process.resume)
         return True
 
@@ -564,29 +564,29 @@ class Faults:
     def _orphaned_install(self, step: Step) -> bool:
         """Depose the leader soon after a replica next requests a snapshot, by a leadership transfer, a crash or a
         network partition."""
-        assemblies = self._cluster.assemblies
+        assemblies = self._cluster.node_cores
 
-        def ordered(order: SnapshotFetch) -> None:
+        def on_ordered(order: SnapshotFetch) -> None:
             for node_core in assemblies:
                 node_core.ordered = lambda order: None
             self._later(1 + step.length // 8, self._orphan, step, order.group)
 
         for node_core in assemblies:
-            node_core.ordered = ordered
+            node_core.ordered = on_ordered
         return bool(assemblies)
 
     def _orphaned_end(self, step: Step) -> bool:
         """Depose the transaction coordinator soon after its next commit or abort decision, so that its successor must
         notify the partitions."""
-        assemblies = self._cluster.assemblies
+        assemblies = self._cluster.node_cores
 
-        def decided(group: GroupId) -> None:
+        def on_decided(group: GroupId) -> None:
             for node_core in assemblies:
                 node_core.decided = lambda group: None
             self._later(1 + step.length // 16, self._orphan, step, group)
 
         for node_core in assemblies:
-            node_core.decided = decided
+            node_core.decided = on_decided
         return bool(assemblies)
 
     def _late_ends(self, step: Step) -> bool:
@@ -596,10 +596,10 @@ class Faults:
         This imitates an attempt that the coordinator had given up on.
         """
         rng = Random(f"late ends {step.picks}")
-        assemblies = self._cluster.assemblies
+        assemblies = self._cluster.node_cores
 
         def again(end: TransactionEnd) -> None:
-            for node in self._cluster.serving(end.raft_group):
+            for node in self._cluster.serving_leaders(end.raft_group):
                 assert node.process is not None and node.node_core is not None  # noqa: PT018
                 self._cluster.checker.states["ends of transactions that came late"] += 1
                 self._cluster.spawn(node.process, node.node_core.end_part(end, self._cluster.plan.election_ms))

@@ -22,8 +22,8 @@ from raftmq.node.io_interfaces import StorageError
 from raftmq.node.replica.repair.alerts import damage_alerts
 from raftmq.node.replica.state_loading import load_machine
 from raftmq.node.storage.segments.catalog import Segment, file_name
-from raftmq.testing.sim.models.client_history import Partition, named
-from raftmq.testing.sim.workloads.workload import until_done
+from raftmq.testing.sim.models.client_history import Partition, partition_name
+from raftmq.testing.sim.workloads.workload import retry_until_done
 from raftmq.testing.sim.world.node import SimNode
 
 if TYPE_CHECKING:
@@ -68,7 +68,7 @@ class LostEntries:
                 index = rng.choice(indexes)
                 for node, segments in zip(holders, intact, strict=True):
                     _flip_a_bit(node, group, index, segments[index], rng)
-                entry = self._cluster.checker.histories.of(group).entry(index)
+                entry = self._cluster.checker.histories.for_group(group).entry(index)
                 if not self._destroyed:
                     process, client = self._cluster.client("operator")
                     self._cluster.spawn(process, self._follow_alerts(client, rng))
@@ -78,7 +78,7 @@ class LostEntries:
 
     async def _follow_alerts(self, client: Client, rng: Random) -> None:
         """Raises AssertionError if an alert advises giving up records of which a copy was left."""
-        await until_done(client.__aenter__)
+        await retry_until_done(client.__aenter__)
         while True:
             await asyncio.sleep(ALERT_INTERVAL_S)
             for group, partition, offsets in list(self._advice()):
@@ -92,7 +92,7 @@ class LostEntries:
 
     async def _restore(self, client: Client, group: GroupId, partition: Partition, offsets: range) -> None:
         """Offer the committed entries, as a backup would hold them."""
-        history = self._cluster.checker.histories.of(group)
+        history = self._cluster.checker.histories.for_group(group)
         entries = [history.entry(LogIndex(index)) for index in range(1, len(history.chains))]
         for copies in newest_first(entries, offsets):
             restored = await client.cluster.restore_lost_records(*partition, copies, timeout_ms=TIMEOUT_MS)
@@ -100,8 +100,8 @@ class LostEntries:
 
     async def _give_up(self, client: Client, group: GroupId, partition: Partition, offsets: range) -> None:
         checker = self._cluster.checker
-        checker.histories.of(group).given_up.append(offsets)
-        checker.oracle.record.given_up.setdefault(named(partition), set()).update(offsets)
+        checker.histories.for_group(group).given_up.append(offsets)
+        checker.oracle.record.given_up.setdefault(partition_name(partition), set()).update(offsets)
         given_up = await client.cluster.give_up_lost_records(*partition, offsets[0], offsets[-1], timeout_ms=TIMEOUT_MS)
         checker.states["lost records given up"] += given_up
 

@@ -63,7 +63,7 @@ class Members:
         self._healing = True
         self._retry_operations()
 
-    def unwell(self) -> str:
+    def unrecovered_reason(self) -> str:
         """Return what has not recovered yet, or an empty string if everything has."""
         leader = self._controller()
         if leader is None:
@@ -72,8 +72,8 @@ class Members:
         operations = leader.core.operations
         if self._newcomer is not None and self._newcomer.number in image.nodes:
             self._cluster.checker.states["nodes added"] = 1
-        if running := image.running():
-            waits = operations.waits(operations.get(running[0].id))
+        if running := image.running_operations():
+            waits = operations.waiting_reason_of(operations.get(running[0].id))
             return f"operation {running[0].id} ({running[0].kind.name}) has not finished: {waits}"
         if leaving := sorted(node for node, node_record in image.nodes.items() if node_record.leaving):
             return f"node {leaving[0]} is drained"
@@ -158,7 +158,7 @@ class Members:
 
     def _cancel(self, step: Step) -> bool:
         image = self._image()
-        running = [] if image is None else image.running()
+        running = [] if image is None else image.running_operations()
         if not running:
             return False
         number = running[step.picks[0] % len(running)].id
@@ -166,7 +166,12 @@ class Members:
 
     def _wipe(self, step: Step) -> bool:
         image = self._image()
-        if self._cluster.plan.replication_factor < 3 or image is None or image.running() or not self._is_whole(image):
+        if (
+            self._cluster.plan.replication_factor < 3
+            or image is None
+            or image.running_operations()
+            or not self._is_whole(image)
+        ):
             return False
         node = self._pick(step)
         if node.process is None or self._going is not None or node.number not in image.nodes:
@@ -188,7 +193,7 @@ class Members:
         """
         image = self._image()
         again = True
-        if image is not None and not image.running():
+        if image is not None and not image.running_operations():
             going = None if self._going is None else NodeId(self._going.number)
             leaving = sorted(node for node, node_record in image.nodes.items() if node_record.leaving and node != going)
             newcomer = None if self._newcomer is None else NodeId(self._newcomer.number)
@@ -212,7 +217,11 @@ class Members:
                 again = self._healing
         elif image is not None and self._healing and self._lost is not None:
             # An operation that needs the lost disk would wait forever, and would block the repair of the node.
-            waiting = [operation.id for operation in image.running() if operation.kind is not OperationKind.REPAIR_NODE]
+            waiting = [
+                operation.id
+                for operation in image.running_operations()
+                if operation.kind is not OperationKind.REPAIR_NODE
+            ]
             if waiting and not self._is_whole(image):
                 self._operate(lambda operations: operations.cancel(waiting[0], TIMEOUT_MS))
         if again:
@@ -249,14 +258,14 @@ class Members:
         if any(disks[node_record.id.node] != node_record.id.store for node_record in image.nodes.values()):
             return False
         for group_id in (CONTROLLER_GROUP, *image.groups):
-            leaders = self._cluster.serving(group_id)
+            leaders = self._cluster.serving_leaders(group_id)
             members = leaders[0].core.replicas.groups[group_id].node.membership.all if leaders else ()
             if not members or any(disks[member.node] != member.store for member in members):
                 return False
         return True
 
     def _controller(self) -> SimNode | None:
-        return next(iter(self._cluster.serving(CONTROLLER_GROUP)), None)
+        return next(iter(self._cluster.serving_leaders(CONTROLLER_GROUP)), None)
 
     def _image(self) -> MetadataImage | None:
         """Return the metadata of the controller's leader, or None if there is no leader."""
@@ -271,7 +280,7 @@ class Members:
         operations = leader.core.operations
         states = self._cluster.checker.states
 
-        async def tried() -> None:
+        async def try_operation() -> None:
             try:
                 await work(operations)
             except RaftmqError as error:
@@ -279,7 +288,7 @@ class Members:
             else:
                 states["operations begun"] += 1
 
-        self._cluster.spawn(leader.process, tried())
+        self._cluster.spawn(leader.process, try_operation())
         return True
 
 

@@ -120,40 +120,40 @@ class Invariant:
 
     name: ClassVar[str] = ""
 
-    def saw(self, sight: ReplicaObservation) -> None:
+    def on_replica_changed(self, sight: ReplicaObservation) -> None:
         """Called when a replica's log, persisted state, applied state or known leader has changed (see
         ``invariant_checker``)."""
 
-    def committed(self, sight: ReplicaObservation, entry: LogEntry) -> None:
+    def on_commit(self, sight: ReplicaObservation, entry: LogEntry) -> None:
         """Called once for each committed entry of a partition, in order, when the first replica knows of the commit."""
 
-    def surveyed(self, sight: ReplicaObservation) -> None:
+    def on_survey(self, sight: ReplicaObservation) -> None:
         """Run expensive checks on a replica. This is called periodically and at the end, even if nothing changed."""
 
-    def booted(self, process: NodeProcess) -> None:
+    def on_boot(self, process: NodeProcess) -> None:
         """Called when a process has started and has read its replicas from disk."""
 
-    def sent(self, process: NodeProcess, group: GroupId, message: Message) -> None:
+    def on_send(self, process: NodeProcess, group: GroupId, message: Message) -> None:
         """Called when a node sends a message."""
 
-    def ended(self, operation: Operation) -> None:
+    def on_operation_ended(self, operation: Operation) -> None:
         """Called when a send completes, when a read is rejected, and at both the start and the end of a topic creation
         or deletion.
         """
 
-    def final(self, final: Final) -> None:
+    def check_final(self, final: Final) -> None:
         """Called at the end of the run."""
 
     def require(self, condition: object, what: str) -> None:
         """Raise Violated unless `condition`."""
         if not condition:
-            self.violated(what)
+            self.raise_violation(what)
 
     def expect_none(self, findings: Findings) -> None:
         """Raise Violated for the first of the violations that a check of ``testing.history.properties`` has found."""
         for violation in findings.violations:
-            self.violated(violation)
+            self.raise_violation(violation)
 
-    def violated(self, what: str) -> NoReturn:
+    def raise_violation(self, what: str) -> NoReturn:
         """Raise Violated. Frequent checks call this so that they format a message only on failure."""
         raise Violated(f"{self.name}: {what}")

@@ -26,17 +26,17 @@ BOUNDS = Bounds(retention_bytes=1)
 class ClientHistory(Invariant):
     name = "history"
 
-    def final(self, final: Final) -> None:
+    def check_final(self, final: Final) -> None:
         oracle = final.oracle
         for partition, read in final.read.items():
             oracle.read(partition, read)
         for partition, logs in final.logs.items():
             for node, entries in enumerate(logs, 1):
-                oracle.replica(node, partition, entries)
+                oracle.note_replica(node, partition, entries)
         if violation := first_violation(oracle.history()):
-            self.violated(violation)
+            self.raise_violation(violation)
 
-    def violated(self, what: str) -> NoReturn:
+    def raise_violation(self, what: str) -> NoReturn:
         raise Violated(what)
 
 
@@ -61,10 +61,10 @@ class ServedMetadata(Invariant):
         self._processes: list[NodeProcess] = []
         self._seen: dict[int, LogIndex] = {}
 
-    def booted(self, process: NodeProcess) -> None:
+    def on_boot(self, process: NodeProcess) -> None:
         self._write(process, 0, (), {}, "")
 
-    def saw(self, sight: ReplicaObservation) -> None:
+    def on_replica_changed(self, sight: ReplicaObservation) -> None:
         if sight.group_id != CONTROLLER_GROUP:
             return
         image = sight.process.core.controller.image

@@ -7,8 +7,8 @@ from __future__ import annotations
 
 from raftmq.common.ids import LogIndex, Offset
 from raftmq.testing.sim.invariants.base import Final, Invariant
-from raftmq.testing.sim.models.client_history import Keyed, KeyedRead
-from raftmq.testing.sim.scenarios.retention_scenario import Histories, History, stored
+from raftmq.testing.sim.models.client_history import KeyedRead, KeyedRecord
+from raftmq.testing.sim.scenarios.retention_scenario import CommittedLog, Histories, visible_records
 from raftmq.testing.sim.workloads.compaction_workload import PRICES
 
 
@@ -26,13 +26,13 @@ class NewestOfEachKey(Invariant):
     def __init__(self, histories: Histories) -> None:
         self._histories = histories
 
-    def final(self, final: Final) -> None:
+    def check_final(self, final: Final) -> None:
         oracle = final.oracle
         history = self._histories.of_partition(PRICES, 0)
         if oracle.table is None or history is None:
             return
         entries = [history.entry(LogIndex(index)) for index in range(1, len(history.chains))]
-        log = [Keyed.of(offset, record) for offset, record, _ in stored(entries)]
+        log = [KeyedRecord.from_record(offset, record) for offset, record, _ in visible_records(entries)]
         lost = set(oracle.keyed).difference(log)
         self.require(not lost, f"{sorted(lost)[:1]} was acknowledged, but is not in the log")
         for read in oracle.keyed_reads:
@@ -43,7 +43,7 @@ class NewestOfEachKey(Invariant):
             oracle.table == wanted, f"the table holds {oracle.table}, but the log's latest values are {wanted}"
         )
 
-    def _check(self, read: KeyedRead, log: list[Keyed], history: History) -> int:
+    def _check(self, read: KeyedRead, log: list[KeyedRecord], history: CommittedLog) -> int:
         """Check one read against the full log, and return the number of records that it skipped."""
         within = [record for record in log if read.first <= record.offset < read.end]
         given = set(read.records)
@@ -55,7 +55,7 @@ class NewestOfEachKey(Invariant):
         newest = {record.key: record for record in log if record.offset < last.next_offset}
         kept_ms = self._histories.metadata().topics[PRICES].settings.delete_retention_ms
         for record in missed:
-            age_ms = last.wall_ms - history.holding(Offset(record.offset)).wall_ms
+            age_ms = last.wall_ms - history.entry_containing(Offset(record.offset)).wall_ms
             self.require(
                 newest.get(record.key, record) != record or (record.value is None and age_ms >= kept_ms),
                 f"{read} lacks {record}, which is the newest of its key, and {age_ms} ms old",

@@ -6,8 +6,8 @@ from itertools import combinations, pairwise
 
 from raftmq.common.ids import Generation, GroupId, LogIndex, ReplicaId, Term
 from raftmq.core.partition.state_machine import PartitionMachine
-from raftmq.core.raft.forced_reconfiguration import era
-from raftmq.core.raft.membership import halves
+from raftmq.core.raft.forced_reconfiguration import recovery_era
+from raftmq.core.raft.membership import voter_sets
 from raftmq.core.raft.messages import AppendReply, Message, RequestVote, VoteReply
 from raftmq.core.raft.types import Membership, Role
 from raftmq.core.records.state_machine import StateKind
@@ -23,11 +23,11 @@ class ElectionSafety(Invariant):
     def __init__(self) -> None:
         self._leaders: dict[tuple[GroupId, Term], ReplicaId] = {}
 
-    def saw(self, sight: ReplicaObservation) -> None:
+    def on_replica_changed(self, sight: ReplicaObservation) -> None:
         if sight.role is Role.LEADER:
             first = self._leaders.setdefault((sight.group_id, sight.term), sight.group.me)
             if first != sight.group.me:
-                self.violated(
+                self.raise_violation(
                     f"group {sight.group_id} has two leaders in term {sight.term}: {first} and {sight.group.me}"
                 )
 
@@ -38,11 +38,11 @@ class LeaderAppendOnly(Invariant):
 
     name = "R2 leader append-only"
 
-    def saw(self, sight: ReplicaObservation) -> None:
+    def on_replica_changed(self, sight: ReplicaObservation) -> None:
         if sight.role is Role.LEADER and sight.was_leader:
             assert sight.before is not None
             if sight.kept < sight.before.last:
-                self.violated(
+                self.raise_violation(
                     f"{sight.group.me} leads group {sight.group_id} in term {sight.term}, but its log, which ended at "
                     f"index {sight.before.last}, changed after index {sight.kept}"
                 )
@@ -61,20 +61,20 @@ class LogMatching(Invariant):
     def __init__(self) -> None:
         self._chains: dict[tuple[GroupId, LogIndex, Term], bytes] = {}
 
-    def saw(self, sight: ReplicaObservation) -> None:
+    def on_replica_changed(self, sight: ReplicaObservation) -> None:
         for entry in sight.entries:
             chain = self._chains.setdefault((sight.group_id, entry.index, entry.term), entry.chain)
             if chain != entry.chain:
-                self.violated(
+                self.raise_violation(
                     f"group {sight.group_id}: entry {entry.index} of term {entry.term} differs on {sight.group.me}"
                 )
 
-    def surveyed(self, sight: ReplicaObservation) -> None:
+    def on_survey(self, sight: ReplicaObservation) -> None:
         """Check that the in-memory entries have not changed since they were observed."""
         for index in range(sight.group.row.raft_start, sight.last + 1):
             entry = sight.group.entry(LogIndex(index))
             if entry is not None and entry.chain != sight.chains[index]:
-                self.violated(f"group {sight.group_id}: entry {index} has changed on {sight.group.me}")
+                self.raise_violation(f"group {sight.group_id}: entry {index} has changed on {sight.group.me}")
 
 
 class LeaderCompleteness(Invariant):
@@ -87,7 +87,7 @@ class LeaderCompleteness(Invariant):
         self._newest: dict[GroupId, dict[Term, tuple[LogIndex, bytes]]] = {}
         """Maps each term to the highest commit index seen by then, and the chain hash up to there."""
 
-    def saw(self, sight: ReplicaObservation) -> None:
+    def on_replica_changed(self, sight: ReplicaObservation) -> None:
         commits = self._newest.setdefault(sight.group_id, {})
         highest = commits.get(sight.term)
         if sight.commit and (highest is None or highest[0] < sight.commit) and sight.commit < len(sight.chains):
@@ -118,13 +118,13 @@ class StateMachineSafety(Invariant):
         self._states: dict[tuple[GroupId, LogIndex], tuple[int, int, int]] = {}
         self._rows: dict[tuple[GroupId, LogIndex], list[tuple[StateKind, bytes, bytes]]] = {}
 
-    def saw(self, sight: ReplicaObservation) -> None:
+    def on_replica_changed(self, sight: ReplicaObservation) -> None:
         committed = self._committed.setdefault(sight.group_id, [sight.chains[0]])
         begin = sight.before.commit if sight.before is not None else 0
         for index in range(begin + 1, sight.commit + 1):
             if index < len(committed):
                 if committed[index] != sight.chains[index]:
-                    self.violated(
+                    self.raise_violation(
                         f"group {sight.group_id}: {sight.group.me} commits an entry {index} that differs from the one "
                         "committed before"
                     )
@@ -134,12 +134,12 @@ class StateMachineSafety(Invariant):
         state = (machine.next_offset, machine.log_start_offset, getattr(machine, "log_tick", 0))
         first = self._states.setdefault((sight.group_id, machine.applied_index), state)
         if first != state:
-            self.violated(
+            self.raise_violation(
                 f"group {sight.group_id} at applied index {machine.applied_index}: {sight.group.me} has {state}, "
                 f"not {first}"
             )
 
-    def surveyed(self, sight: ReplicaObservation) -> None:
+    def on_survey(self, sight: ReplicaObservation) -> None:
         machine = sight.group.machine
         if not isinstance(machine, PartitionMachine) or machine.applied_index == 0:
             return
@@ -147,7 +147,7 @@ class StateMachineSafety(Invariant):
         first = self._rows.setdefault((sight.group_id, machine.applied_index), rows)
         if first != rows:
             others = {(kind.name, key) for kind, key, _ in set(rows) ^ set(first)}
-            self.violated(
+            self.raise_violation(
                 f"group {sight.group_id} at applied index {machine.applied_index}: the state of {sight.group.me} "
                 f"differs from that seen before, in the rows {sorted(others)}"
             )
@@ -160,7 +160,7 @@ def _is_own(machine: PartitionMachine, row: tuple[StateKind, bytes, bytes]) -> b
     ``PartitionMachine.log_begins``).
     """
     kind, key, _ = row
-    return kind is StateKind.ABORTED and int.from_bytes(key, "big") < machine.whole_from
+    return kind is StateKind.ABORTED and int.from_bytes(key, "big") < machine.uncompacted_from
 
 
 class Commit(Invariant):
@@ -179,32 +179,34 @@ class Commit(Invariant):
     def __init__(self, nodes: dict[int, SimNode]) -> None:
         self._nodes = nodes
 
-    def saw(self, sight: ReplicaObservation) -> None:
+    def on_replica_changed(self, sight: ReplicaObservation) -> None:
         applied = sight.group.machine.applied_index
         if not applied <= sight.commit <= sight.last:
-            self.violated(
+            self.raise_violation(
                 f"{sight}: applied <= commit <= last index does not hold: {applied} <= {sight.commit} <= {sight.last}"
             )
         before = sight.before
         if before is not None and before.process is sight.process and sight.commit < before.commit:
-            self.violated(f"{sight}: the commit index decreased from {before.commit} to {sight.commit}")
+            self.raise_violation(f"{sight}: the commit index decreased from {before.commit} to {sight.commit}")
         if sight.role is Role.LEADER and before is not None and sight.was_leader and sight.commit > before.commit:
             self._durable_on_majority(sight)
 
     def _durable_on_majority(self, sight: ReplicaObservation) -> None:
         memberships = sight.group.row.memberships
         in_force = sum(index <= sight.commit for index, _ in memberships) - 1
-        lacking = [self._lacking(sight, membership) for _, membership in memberships[max(in_force, 0) :]]
+        lacking = [
+            self._describe_missing_majority(sight, membership) for _, membership in memberships[max(in_force, 0) :]
+        ]
         if all(lacking):
             raise Violated(
                 f"{self.name}: Raft group {sight.group_id}: {sight.group.me} commits index {sight.commit}, {lacking[0]}"
             )
 
-    def _lacking(self, sight: ReplicaObservation, membership: Membership) -> str:
+    def _describe_missing_majority(self, sight: ReplicaObservation, membership: Membership) -> str:
         """Describe a set of voters in which no majority has stored the committed entry durably, or return "" if there
         is no such set.
         """
-        for voters in halves(membership):
+        for voters in voter_sets(membership):
             holders = [voter for voter in sorted(voters) if _holds(self._nodes.get(voter.node), sight, sight.commit)]
             if 2 * len(holders) <= len(voters):
                 return (
@@ -236,7 +238,7 @@ class OneVote(Invariant):
     def __init__(self) -> None:
         self._votes: dict[tuple[GroupId, ReplicaId, Term], ReplicaId] = {}
 
-    def sent(self, process: NodeProcess, group: GroupId, message: Message) -> None:
+    def on_send(self, process: NodeProcess, group: GroupId, message: Message) -> None:
         if isinstance(message, VoteReply) and message.granted and not message.pre_vote:
             candidate = message.target
         elif isinstance(message, RequestVote) and not message.pre_vote:
@@ -245,7 +247,7 @@ class OneVote(Invariant):
             return
         first = self._votes.setdefault((group, message.source, message.term), candidate)
         if first != candidate:
-            self.violated(
+            self.raise_violation(
                 f"group {group}: {message.source} votes in term {message.term} for {candidate}, after voting for "
                 f"{first}"
             )
@@ -263,12 +265,12 @@ class TermsNeverFall(Invariant):
     def __init__(self) -> None:
         self._reported: dict[tuple[GroupId, ReplicaId], Term] = {}
 
-    def saw(self, sight: ReplicaObservation) -> None:
+    def on_replica_changed(self, sight: ReplicaObservation) -> None:
         before = sight.before
         if before is not None and before.process is sight.process and sight.term < before.term:
-            self.violated(f"group {sight.group_id}: the term decreased from {before.term} to {sight.term}")
+            self.raise_violation(f"group {sight.group_id}: the term decreased from {before.term} to {sight.term}")
 
-    def booted(self, process: NodeProcess) -> None:
+    def on_boot(self, process: NodeProcess) -> None:
         assert process.node_core is not None
         for group_id, group in process.node_core.replicas.groups.items():
             spoken = self._reported.get((group_id, group.me), 0)
@@ -278,7 +280,7 @@ class TermsNeverFall(Invariant):
                 f"{spoken}",
             )
 
-    def sent(self, process: NodeProcess, group: GroupId, message: Message) -> None:
+    def on_send(self, process: NodeProcess, group: GroupId, message: Message) -> None:
         if isinstance(message, AppendReply) or (isinstance(message, (RequestVote, VoteReply)) and not message.pre_vote):
             key = group, message.source
             self._reported[key] = max(self._reported.get(key, Term(0)), message.term)
@@ -296,15 +298,15 @@ class DurableFirst(Invariant):
 
     name = "R9 durable before answered"
 
-    def sent(self, process: NodeProcess, group: GroupId, message: Message) -> None:
+    def on_send(self, process: NodeProcess, group: GroupId, message: Message) -> None:
         if isinstance(message, AppendReply):
             if not message.rejected:
-                self._entries(process, group, message)
+                self._check_entries_durable(process, group, message)
         elif isinstance(message, RequestVote):
             if not message.pre_vote:
-                self._term(process, group, message)
+                self._check_term_durable(process, group, message)
         elif isinstance(message, VoteReply) and not message.pre_vote:
-            row = self._term(process, group, message)
+            row = self._check_term_durable(process, group, message)
             if message.granted and row is not None and row.hard_state.term == message.term:
                 self.require(
                     row.hard_state.vote == message.target,
@@ -312,21 +314,21 @@ class DurableFirst(Invariant):
                     f"{row.hard_state.vote}",
                 )
 
-    def _term(self, process: NodeProcess, group: GroupId, message: Message):  # type: ignore[no-untyped-def]
+    def _check_term_durable(self, process: NodeProcess, group: GroupId, message: Message):  # type: ignore[no-untyped-def]
         row = process.node.durable.rows.get(group)
         if row is None or row.hard_state.term < message.term:
-            self.violated(
+            self.raise_violation(
                 f"group {group}: {message.source} sends a message in term {message.term}, but the term on its disk is "
                 f"{None if row is None else row.hard_state.term}"
             )
         return row
 
-    def _entries(self, process: NodeProcess, group: GroupId, message: AppendReply) -> None:
+    def _check_entries_durable(self, process: NodeProcess, group: GroupId, message: AppendReply) -> None:
         durable = process.node.durable
         row = durable.rows.get(group)
         held = 0 if row is None else durable.last.get(row.generation, 0)
         if message.match_index > held:
-            self.violated(
+            self.raise_violation(
                 f"group {group}: {message.source} confirms entry {message.match_index}, but the log on its disk ends "
                 f"at {held}"
             )
@@ -340,7 +342,7 @@ class OwnTerm(Invariant):
 
     name = "R10 commit by counting"
 
-    def saw(self, sight: ReplicaObservation) -> None:
+    def on_replica_changed(self, sight: ReplicaObservation) -> None:
         before = sight.before
         if sight.role is Role.LEADER and sight.was_leader and before is not None and sight.commit > before.commit:
             term = sight.terms[sight.commit]
@@ -368,7 +370,7 @@ class Configurations(Invariant):
         self._seen: dict[GroupId, list[Membership]] = {}
         self._started_over: set[tuple[ReplicaId, Generation]] = set()
 
-    def saw(self, sight: ReplicaObservation) -> None:
+    def on_replica_changed(self, sight: ReplicaObservation) -> None:
         row = sight.group.row
         replica = (sight.group.me, sight.generation)
         if row.damaged is not None:
@@ -380,7 +382,7 @@ class Configurations(Invariant):
         self._seen[sight.group_id] = memberships
         terms = [sight.group.node.term_at(index) or Term(0) for index, _ in indexed_memberships]
         for (earlier, before), (other, after) in pairwise(zip(memberships, terms, strict=True)):
-            for quorum in _quorums(earlier) if era(before) == era(after) else ():
+            for quorum in _quorums(earlier) if recovery_era(before) == recovery_era(after) else ():
                 self.require(
                     all(quorum & rival for rival in _quorums(other)),
                     f"group {sight.group_id}: {earlier} and {other} have majorities without a common member",

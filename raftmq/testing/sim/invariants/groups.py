@@ -21,7 +21,7 @@ class OnlyGrowing(Invariant):
     def __init__(self) -> None:
         self._applied: dict[GroupId, tuple[LogIndex, Offsets]] = {}
 
-    def saw(self, sight: ReplicaObservation) -> None:
+    def on_replica_changed(self, sight: ReplicaObservation) -> None:
         machine = sight.group.machine
         if not isinstance(machine, GroupsMachine):
             return
@@ -48,7 +48,7 @@ class OneOwner(Invariant):
 
     name = "O4 one owner"
 
-    def saw(self, sight: ReplicaObservation) -> None:
+    def on_replica_changed(self, sight: ReplicaObservation) -> None:
         machine = sight.group.machine
         if not isinstance(machine, GroupsMachine):
             return
@@ -78,7 +78,7 @@ class EqualGroups(Invariant):
     def __init__(self) -> None:
         self._states: dict[GroupId, dict[LogIndex, State]] = {}
 
-    def saw(self, sight: ReplicaObservation) -> None:
+    def on_replica_changed(self, sight: ReplicaObservation) -> None:
         machine = sight.group.machine
         if not isinstance(machine, GroupsMachine) or machine.applied_index == 0 or not sight.has_applied:
             return
@@ -105,7 +105,7 @@ def _state(machine: GroupsMachine) -> State:
         (
             producer_key,
             producer,
-            dict(machine.groups[producer_key[0]].pending.of(producer_key[1]))
+            dict(machine.groups[producer_key[0]].pending.for_producer(producer_key[1]))
             if producer_key[0] in machine.groups
             else {},
         )

@@ -15,7 +15,7 @@ from raftmq.errors import OverflowDropped
 from raftmq.testing.sim.invariants.base import Final, Invariant, ReplicaObservation
 from raftmq.testing.sim.invariants.tiering import EvictedRecords
 from raftmq.testing.sim.models.client_history import Operation, OutOfRange, Partition, Send
-from raftmq.testing.sim.scenarios.retention_scenario import DepthPlan, Histories, History, too_deep
+from raftmq.testing.sim.scenarios.retention_scenario import CommittedLog, DepthPlan, Histories, describe_depth_violation
 from raftmq.testing.sim.world.node import SimNode
 from raftmq.v1 import types_pb2
 
@@ -32,7 +32,7 @@ class ReceiptedEntry(Invariant):
     def __init__(self, histories: Histories) -> None:
         self._histories = histories
 
-    def ended(self, operation: Operation) -> None:
+    def on_operation_ended(self, operation: Operation) -> None:
         if not isinstance(operation, Send) or not operation.is_promised or operation.offset is None:
             return
         history = self._histories.of_partition(operation.partition.topic, operation.partition.number)
@@ -40,7 +40,7 @@ class ReceiptedEntry(Invariant):
         if history is not None and 0 < operation.log_index < len(history.chains):
             entry = history.entry(LogIndex(operation.log_index))
             if not entry.base_offset <= operation.offset < entry.next_offset:
-                self.violated(
+                self.raise_violation(
                     f"{operation.partition}: {operation.value!r} was acknowledged at offset {operation.offset}, which "
                     f"is not in entry {entry.index}, which ends at {entry.next_offset}"
                 )
@@ -60,7 +60,7 @@ class ProducerSequences(Invariant):
         self._last: dict[tuple[GroupId, int], tuple[int, int]] = {}
         """Epoch and next sequence number, by group and producer."""
 
-    def committed(self, sight: ReplicaObservation, entry: LogEntry) -> None:
+    def on_commit(self, sight: ReplicaObservation, entry: LogEntry) -> None:
         if entry.kind is not EntryKind.DATA:
             return
         header = types_pb2.BatchHeader.FromString(entry.inline)
@@ -70,7 +70,7 @@ class ProducerSequences(Invariant):
         wanted = following if header.producer_epoch == epoch else 0
         is_numbered = not header.flags & (FLAG_CONTROL | FLAG_UNNUMBERED)
         if header.producer_epoch < epoch or (is_numbered and header.first_sequence != wanted):
-            self.violated(
+            self.raise_violation(
                 f"group {sight.group_id}: entry {entry.index} of producer {header.producer_id} has epoch "
                 f"{header.producer_epoch} and sequence {header.first_sequence}, but follows epoch {epoch} with next "
                 f"sequence {following}"
@@ -86,7 +86,7 @@ class CommittedEpochs(Invariant):
     def __init__(self) -> None:
         self._newest: dict[GroupId, Term] = {}
 
-    def committed(self, sight: ReplicaObservation, entry: LogEntry) -> None:
+    def on_commit(self, sight: ReplicaObservation, entry: LogEntry) -> None:
         newest = self._newest.get(sight.group_id, Term(0))
         if entry.term != newest:
             self.require(
@@ -108,10 +108,10 @@ class BatchesWhole(Invariant):
     def __init__(self) -> None:
         self._following: dict[GroupId, int] = {}
 
-    def committed(self, sight: ReplicaObservation, entry: LogEntry) -> None:
+    def on_commit(self, sight: ReplicaObservation, entry: LogEntry) -> None:
         following = self._following.get(sight.group_id, 0)
         if entry.base_offset != following:
-            self.violated(
+            self.raise_violation(
                 f"group {sight.group_id}: entry {entry.index} begins at offset {entry.base_offset}, not {following}"
             )
         self._following[sight.group_id] = entry.next_offset
@@ -119,7 +119,7 @@ class BatchesWhole(Invariant):
             header = types_pb2.BatchHeader.FromString(entry.inline)
             records = decode_records(header, entry.payload)
             if len(records) != header.count or not fits_entry(header, entry.version, entry.count):
-                self.violated(
+                self.raise_violation(
                     f"group {sight.group_id}: entry {entry.index} has {len(records)} records, but its header counts "
                     f"{header.count}"
                 )
@@ -150,33 +150,33 @@ class LogStart(Invariant):
         self._trimmed: dict[GroupId, tuple[LogIndex, Offset]] = {}
         """The index up to which retention entries were checked, and the highest log start that they request."""
 
-    def saw(self, sight: ReplicaObservation) -> None:
+    def on_replica_changed(self, sight: ReplicaObservation) -> None:
         replica = sight.group
         machine = sight.group.machine
         before = sight.before
         log_start = sight.log_start
         if before is not None and before.process is sight.process:
             if log_start < before.log_start:
-                self.violated(f"{sight}: the log start offset decreased to {log_start}")
+                self.raise_violation(f"{sight}: the log start offset decreased to {log_start}")
             if before.generation == sight.generation and sight.start < before.start:
-                self.violated(f"{sight}: the index of the first entry decreased to {sight.start}")
+                self.raise_violation(f"{sight}: the index of the first entry decreased to {sight.start}")
         if log_start > self._newest.get(sight.group_id, 0):
             self._newest[sight.group_id] = log_start
-            self._judge(sight, log_start)
-        has_evicted = replica.row.anchor.offset > machine.whole_from
+            self._check_trims(sight, log_start)
+        has_evicted = replica.row.anchor.offset > machine.uncompacted_from
         if has_evicted and replica.manifest is not None:
             self._expect_in_bucket(sight)
         if (has_evicted and replica.manifest is None) or log_start > machine.next_offset:
-            self.violated(
+            self.raise_violation(
                 f"{sight}: inconsistent offsets: entries start at {replica.row.anchor.offset}, compaction ends at "
-                f"{machine.whole_from}, the log start is {log_start}, and the end is {machine.next_offset}"
+                f"{machine.uncompacted_from}, the log start is {log_start}, and the end is {machine.next_offset}"
             )
         if sight.start > machine.applied_index + 1:
-            self.violated(
+            self.raise_violation(
                 f"{sight}: the log begins at index {sight.start}, but the applied index is only {machine.applied_index}"
             )
 
-    def surveyed(self, sight: ReplicaObservation) -> None:
+    def on_survey(self, sight: ReplicaObservation) -> None:
         if sight.group.manifest is not None:
             self._expect_in_bucket(sight)
 
@@ -184,9 +184,9 @@ class LogStart(Invariant):
         """Check that the bucket has every readable record that has left the replica's disk."""
         exists = sight.group_id in self._histories.metadata().groups
         if exists and (problem := self._evicted.problem(sight, self._newest.get(sight.group_id, Offset(0)))):
-            self.violated(f"{sight}: {problem}")
+            self.raise_violation(f"{sight}: {problem}")
 
-    def ended(self, operation: Operation) -> None:
+    def on_operation_ended(self, operation: Operation) -> None:
         if isinstance(operation, OutOfRange):
             group = self._group(operation.partition)
             self.require(
@@ -196,12 +196,12 @@ class LogStart(Invariant):
                 f"[{operation.start}, {operation.end}], but the log starts at {self._newest.get(group or GroupId(0))}",
             )
 
-    def _judge(self, sight: ReplicaObservation, log_start: Offset) -> None:
+    def _check_trims(self, sight: ReplicaObservation, log_start: Offset) -> None:
         """Check that every deletion of old records that advanced a replica's log start offset was allowed.
 
         Few simulation steps need this check.
         """
-        history = self._histories.of(sight.group_id)
+        history = self._histories.for_group(sight.group_id)
         judged, asked = self._trimmed.get(sight.group_id, (LogIndex(0), Offset(0)))
         applied = sight.group.machine.applied_index
         for index in range(judged + 1, applied + 1):
@@ -218,7 +218,7 @@ class LogStart(Invariant):
             f"{sight}: the log start offset is {log_start}, but the log's trim entries allow only {asked}",
         )
 
-    def _expect_allowed(self, sight: ReplicaObservation, history: History, trim: LogEntry, start: Offset) -> None:
+    def _expect_allowed(self, sight: ReplicaObservation, history: CommittedLog, trim: LogEntry, start: Offset) -> None:
         """Check that the topic's retention settings allowed deleting the records below offset `start`.
 
         Extents are removed oldest first, so checking the last removed record is enough.
@@ -230,7 +230,7 @@ class LogStart(Invariant):
         if not _is_bound(image, topic_and_partition[0]):
             return
         topic = topic_and_partition[0]
-        last = history.holding(Offset(start - 1))
+        last = history.entry_containing(Offset(start - 1))
         retention_ms, retention_bytes = retention_of(topic)
         if retention_ms and last.wall_ms <= trim.wall_ms - retention_ms:
             return
@@ -239,7 +239,7 @@ class LogStart(Invariant):
             left += history.entry(LogIndex(index)).stored_bytes
             if 0 < retention_bytes <= left:
                 return
-        self.violated(
+        self.raise_violation(
             f"{topic.name}, group {sight.group_id}: entry {trim.index} deletes the records before offset {start}, the "
             f"newest of which is {trim.wall_ms - last.wall_ms} ms old, and leaves {left} bytes; the retention is "
             f"{retention_ms} ms and {retention_bytes} bytes (0 means no limit)"
@@ -274,14 +274,14 @@ class Receipts(Invariant):
         self._sizes: dict[GroupId, dict[int, LogIndex]] = {}
         """For each number of voters that a leader of the group has had, the end of its log when it last had them."""
 
-    def saw(self, sight: ReplicaObservation) -> None:
+    def on_replica_changed(self, sight: ReplicaObservation) -> None:
         if sight.role is Role.LEADER:
             membership = sight.group.node.membership
             sizes = self._sizes.setdefault(sight.group_id, {})
             size = max(len(membership.voters), len(membership.outgoing))
             sizes[size] = max(sight.last, sizes.get(size, sight.last))
 
-    def ended(self, operation: Operation) -> None:
+    def on_operation_ended(self, operation: Operation) -> None:
         if not isinstance(operation, Send) or not operation.is_promised or operation.log_index == 0:
             return
         group_and_count = self._replicas(operation.partition)
@@ -336,13 +336,13 @@ class WithinDepth(Invariant):
 
     name = "L16 depth"
 
-    def final(self, final: Final) -> None:
+    def check_final(self, final: Final) -> None:
         plan = final.depth
         if plan is None:
             return
         for partition, logs in final.logs.items():
             if partition.topic == plan.topic and plan.overflow != "drop_oldest":
-                amiss = too_deep(plan, logs[0])
+                amiss = describe_depth_violation(plan, logs[0])
                 self.require(not amiss, f"{partition}: {amiss}")
         reasons = [send.reason for send in final.oracle.sends.values() if send.partition.topic == plan.topic]
         dropped = reasons.count(OverflowDropped.reason)

@@ -29,7 +29,7 @@ class Topics(Invariant):
     name = "C2 topics"
 
     def __init__(self, histories: Histories) -> None:
-        self._history = histories.of(CONTROLLER_GROUP)
+        self._history = histories.for_group(CONTROLLER_GROUP)
         self._done = LogIndex(0)
         self._topics: dict[int, tuple[LogIndex, str]] = {}
         self._groups: dict[int, LogIndex] = {}
@@ -39,7 +39,7 @@ class Topics(Invariant):
         self._asked: dict[tuple[str, str], list[tuple[LogIndex, TopicChange]]] = defaultdict(list)
         """The requests for each change, each with the last index that was committed before it."""
 
-    def saw(self, sight: ReplicaObservation) -> None:
+    def on_replica_changed(self, sight: ReplicaObservation) -> None:
         if sight.group_id != CONTROLLER_GROUP:
             return
         for index in range(self._done + 1, sight.commit + 1):
@@ -51,7 +51,7 @@ class Topics(Invariant):
     def _replay(self, entry: LogEntry) -> None:
         for event in events.decode(entry.inline, entry.version):
             if isinstance(event, events.TopicCreated):
-                self._created(event, entry.index)
+                self._check_created(event, entry.index)
             elif isinstance(event, events.PartitionsAdded):
                 self._number(event.partitions, entry.index)
             elif isinstance(event, events.TopicDeleted):
@@ -61,7 +61,7 @@ class Topics(Invariant):
                 )
                 self._happened["delete", name or ""].append(entry.index)
 
-    def _created(self, event: events.TopicCreated, index: LogIndex) -> None:
+    def _check_created(self, event: events.TopicCreated, index: LogIndex) -> None:
         first = self._topics.setdefault(event.topic_id, (index, event.name))
         self.require(
             first == (index, event.name),
@@ -80,11 +80,11 @@ class Topics(Invariant):
                 f"group {partition.group} is created at index {index}, but was already created at index {at}",
             )
 
-    def ended(self, operation: Operation) -> None:
+    def on_operation_ended(self, operation: Operation) -> None:
         if isinstance(operation, TopicChange) and operation.answer is Answer.PENDING:
             self._asked[operation.action, operation.name].append((self._done, operation))
 
-    def final(self, final: Final) -> None:
+    def check_final(self, final: Final) -> None:
         for (action, name), asked in self._asked.items():
             self._compare(action, name, asked)
         for node in final.nodes:
@@ -129,7 +129,7 @@ class ToldLeaders(Invariant):
         self._leaders: dict[tuple[GroupId, Term], NodeId] = {}
         self._reported: dict[tuple[str, GroupId], Term] = {}
 
-    def saw(self, sight: ReplicaObservation) -> None:
+    def on_replica_changed(self, sight: ReplicaObservation) -> None:
         node_core = sight.process.node_core
         assert node_core is not None
         answered = node_core.replicas.leader_of(sight.group_id)
@@ -137,7 +137,7 @@ class ToldLeaders(Invariant):
             node, term = answered
             first = self._leaders.setdefault((sight.group_id, term), node)
             if first != node:
-                self.violated(
+                self.raise_violation(
                     f"group {sight.group_id}, term {term}: {sight.process.name} reports the leader {node}, but {first} "
                     "was reported before"
                 )
@@ -146,7 +146,9 @@ class ToldLeaders(Invariant):
             if term != newest:
                 self._reported[reporter] = term
                 if newest is not None and term < newest:
-                    self.violated(f"group {sight.group_id}: {sight.process.name} reports term {term}, after {newest}")
+                    self.raise_violation(
+                        f"group {sight.group_id}: {sight.process.name} reports term {term}, after {newest}"
+                    )
 
 
 class DeletedStays(Invariant):
@@ -158,7 +160,7 @@ class DeletedStays(Invariant):
 
     name = "C5 deleted stays deleted"
 
-    def final(self, final: Final) -> None:
+    def check_final(self, final: Final) -> None:
         for node in final.nodes:
             groups = node.core.controller.image.groups
             for group_id in node.core.replicas.groups:
@@ -181,7 +183,7 @@ class Incarnations(Invariant):
         self._processes: dict[tuple[int, int], NodeProcess] = {}
         """The processes, by disk and boot count."""
 
-    def booted(self, process: NodeProcess) -> None:
+    def on_boot(self, process: NodeProcess) -> None:
         info = process.info
         first = self._processes.setdefault((info.store, info.boot), process)
         self.require(
@@ -189,7 +191,7 @@ class Incarnations(Invariant):
             f"{process.name} has boot count {info.boot} on disk {info.store}, the same as {first.name}",
         )
 
-    def final(self, final: Final) -> None:
+    def check_final(self, final: Final) -> None:
         for node in final.nodes:
             node_record = node.core.controller.image.nodes[node.config.node_id]
             assert node.process is not None
@@ -211,12 +213,12 @@ class EqualImages(Invariant):
     name = "C7 equal images"
 
     def __init__(self, histories: Histories) -> None:
-        self._history = histories.of(CONTROLLER_GROUP)
+        self._history = histories.for_group(CONTROLLER_GROUP)
         self._reference = MetadataMachine()
         self._images = [self._reference.image]
         """The reference image after each entry, by log index."""
 
-    def saw(self, sight: ReplicaObservation) -> None:
+    def on_replica_changed(self, sight: ReplicaObservation) -> None:
         machine = sight.group.machine
         if not isinstance(machine, MetadataMachine) or not sight.has_applied:
             return
@@ -228,4 +230,6 @@ class EqualImages(Invariant):
         if image != expected:
             names = [field.name for field in fields(MetadataImage)]
             differing = [name for name in names if getattr(image, name) != getattr(expected, name)]
-            self.violated(f"{sight} at entry {machine.applied_index}: {differing} differ from a replay of the log")
+            self.raise_violation(
+                f"{sight} at entry {machine.applied_index}: {differing} differ from a replay of the log"
+            )

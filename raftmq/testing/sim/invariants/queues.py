@@ -29,9 +29,9 @@ from raftmq.testing.history.properties.queues import (
     queue_tokens,
 )
 from raftmq.testing.sim.invariants.base import Final, Invariant, ReplicaObservation
-from raftmq.testing.sim.models.client_history import Partition, PublishedResults, named
-from raftmq.testing.sim.models.queue_model import Group, LetterOf, QueueLog, QueueOutcome, acknowledged
-from raftmq.testing.sim.scenarios.retention_scenario import stored
+from raftmq.testing.sim.models.client_history import Partition, PublishedResults, partition_name
+from raftmq.testing.sim.models.queue_model import Group, LetterOf, QueueLog, QueueOutcome, possibly_acknowledged
+from raftmq.testing.sim.scenarios.retention_scenario import visible_records
 from raftmq.testing.sim.workloads.ack_publish_workload import is_result
 
 
@@ -46,7 +46,7 @@ class ExclusiveToken(Invariant):
 
     name = "Q1 exclusive token"
 
-    def final(self, final: Final) -> None:
+    def check_final(self, final: Final) -> None:
         self.expect_none(queue_tokens(final.lives))
         for judged in final.queues:
             settlement_counts = Counter(
@@ -76,7 +76,7 @@ class NoRedelivery(Invariant):
 
     name = "Q2 no redelivery"
 
-    def final(self, final: Final) -> None:
+    def check_final(self, final: Final) -> None:
         self.expect_none(queue_no_redelivery(final.lives))
 
 
@@ -94,20 +94,20 @@ class NoVanish(Invariant):
 
     name = "Q3 no vanish"
 
-    def final(self, final: Final) -> None:
+    def check_final(self, final: Final) -> None:
         for judged in final.queues:
             for partition, records in final.read.items():
-                group = judged.groups.get(named(partition))
+                group = judged.groups.get(partition_name(partition))
                 if group is not None:
                     offsets = [offset for offset, _, _ in records if offset >= group.state.start]
                     self._check(judged, partition, group, offsets)
 
     def _check(self, judged: QueueOutcome, partition: Partition, group: Group, offsets: list[int]) -> None:
         state = group.state
-        truth = judged.truths[named(partition)]
+        truth = judged.truths[partition_name(partition)]
         lost = sorted(group.lost.items())
         self.require(not lost, f"{judged.history.name}, {partition}: {lost[:1]}")
-        done = acknowledged(judged.history, named(partition), group)
+        done = possibly_acknowledged(judged.history, partition_name(partition), group)
         for offset in offsets:
             if offset in done or offset in state.open:
                 continue  # an unfinished message is parked or not due yet; see ``queue_workers``
@@ -150,7 +150,7 @@ class Attempts(Invariant):
 
     name = "Q4 attempts"
 
-    def final(self, final: Final) -> None:
+    def check_final(self, final: Final) -> None:
         self.expect_none(queue_attempts(final.lives))
         for judged in final.queues:
             for delivery in judged.history.deliveries:
@@ -172,7 +172,7 @@ class LeasesApart(Invariant):
 
     name = "Q5 lease overlap"
 
-    def final(self, final: Final) -> None:
+    def check_final(self, final: Final) -> None:
         if not final.may_lease_end_early:
             self.expect_none(queue_leases(final.lives))
 
@@ -198,33 +198,33 @@ class OnePlace(Invariant):
     def __init__(self) -> None:
         self._rows: dict[tuple[GroupId, LogIndex], bytes] = {}
 
-    def saw(self, sight: ReplicaObservation) -> None:
+    def on_replica_changed(self, sight: ReplicaObservation) -> None:
         machine = sight.group.machine
         if not isinstance(machine, PartitionMachine) or not machine.queues or not sight.has_applied:
             return
         if machine.applied_index % WHOLE_EVERY == 0:
-            self._look(sight.group, machine)
+            self._check_queues(sight.group, machine)
         else:
-            self._numbers(sight.group, machine)
+            self._check_numbers(sight.group, machine)
 
-    def final(self, final: Final) -> None:
+    def check_final(self, final: Final) -> None:
         for node in final.nodes:
             for replica in node.core.replicas.groups.values():
                 if isinstance(replica.machine, PartitionMachine) and replica.machine.queues:
-                    self._look(replica, replica.machine)
+                    self._check_queues(replica, replica.machine)
 
-    def _numbers(self, replica: Replica, machine: PartitionMachine) -> None:
+    def _check_numbers(self, replica: Replica, machine: PartitionMachine) -> None:
         try:
             for queue in machine.queues.groups.values():
                 check_numbers(queue)
         except AssertionError as error:
-            self.violated(f"group {replica.id}: {replica.me}: {error}")
+            self.raise_violation(f"group {replica.id}: {replica.me}: {error}")
 
-    def _look(self, replica: Replica, machine: PartitionMachine) -> None:
+    def _check_queues(self, replica: Replica, machine: PartitionMachine) -> None:
         try:
             machine.queues.check(Now(machine.log_tick, machine.wall_ms))
         except AssertionError as error:
-            self.violated(f"group {replica.id}: {replica.me}: {error}")
+            self.raise_violation(f"group {replica.id}: {replica.me}: {error}")
         total = blake2b(digest_size=16)
         for kind, key, value in machine.queues.all_rows():
             total.update(b"%d %d %d " % (kind, len(key), len(value)) + key + value)
@@ -246,12 +246,12 @@ class KeyOrder(Invariant):
 
     name = "Q7 key order"
 
-    def final(self, final: Final) -> None:
+    def check_final(self, final: Final) -> None:
         self.expect_none(queue_key_order(final.lives))
         for judged in final.queues:
             for partition, group in judged.groups.items():
                 for offset, later in group.overtaken.items():
-                    self.violated(
+                    self.raise_violation(
                         f"{judged.history.name}, {partition} offset {offset}: the later offset {later} with the same "
                         "key was done before it"
                     )
@@ -276,7 +276,7 @@ class EffectivelyOnce(Invariant):
 
     name = "Q8 effectively once"
 
-    def final(self, final: Final) -> None:
+    def check_final(self, final: Final) -> None:
         offsets = {
             (partition, value): offset
             for partition, records in final.read.items()
@@ -315,7 +315,7 @@ class EffectivelyOnce(Invariant):
     def _check_entry(self, judged: QueueOutcome, results: PublishedResults, offsets: Offsets) -> None:
         """Check that a worker's output records share a log entry with the acknowledgements of their inputs."""
         first = offsets[results.partition, results.values[0]]
-        behind, settles = judged.truths[named(results.partition)].together.get(first, (0, ()))
+        behind, settles = judged.truths[partition_name(results.partition)].together.get(first, (0, ()))
         settled = sorted((op.lease, offset) for op in settles for offset in op.offsets)
         self.require(
             behind == first + len(results.values) and settled == sorted(results.claims),
@@ -330,7 +330,7 @@ class EffectivelyOnce(Invariant):
         published: dict[Message, int],
         keys: set[tuple[str, int, bytes]],
     ) -> None:
-        where = named(results.partition)
+        where = partition_name(results.partition)
         group = judged.groups[where]
         for lease, offset in results.claims:
             era = group.lives[lease, offset].era
@@ -366,7 +366,7 @@ class EffectivelyOnce(Invariant):
         has."""
         works = {(where, key) for where, _, key in keys}
         for partition, records in final.read.items():
-            where = named(partition)
+            where = partition_name(partition)
             results = {offset for offset, value, _ in records if is_result(value)}
             acked = judged.groups[where].acked if where in judged.groups else {}
             for (offset, era), (lease, key) in acked.items():
@@ -389,21 +389,21 @@ class DeadLetters(Invariant):
 
     name = "Q9 dead letters"
 
-    def final(self, final: Final) -> None:
+    def check_final(self, final: Final) -> None:
         expected: set[LetterOf] = set()
         for judged in final.queues:
             if judged.plan.settings.has_dead_letters:
                 for partition in final.logs:
-                    group = judged.groups.get(named(partition))
+                    group = judged.groups.get(partition_name(partition))
                     if group is not None:
                         expected |= self._check(judged, partition, group, final)
         unknown = sorted(final.letters.keys() - expected)
         self.require(not unknown, f"{unknown[:1]}: the message was never parked, but is among the dead letters")
 
     def _check(self, judged: QueueOutcome, partition: Partition, group: Group, final: Final) -> set[LetterOf]:
-        where = named(partition)
+        where = partition_name(partition)
         copied = set[LetterOf]()
-        originals = {offset: record for offset, record, _ in stored(final.logs[partition][0])}
+        originals = {offset: record for offset, record, _ in visible_records(final.logs[partition][0])}
         given_up = final.oracle.record.given_up.get(where, set())
         for offset in sorted({*group.parkings, *group.routed, *group.state.parked.offsets}):
             of = LetterOf(judged.history.name, where, offset)
@@ -445,7 +445,7 @@ class Limits(Invariant):
 
     name = "Q11 limits of a group"
 
-    def final(self, final: Final) -> None:
+    def check_final(self, final: Final) -> None:
         for judged in final.queues:
             for partition, group in judged.groups.items():
                 self._check(f"{judged.history.name}, {partition}", judged, group, judged.truths[partition])
@@ -498,7 +498,7 @@ class OneActiveWorker(Invariant):
 
     name = "Q12 one active worker"
 
-    def final(self, final: Final) -> None:
+    def check_final(self, final: Final) -> None:
         for judged in final.queues:
             for delivery in judged.history.deliveries if judged.plan.settings.single_active_worker else ():
                 others = judged.groups[delivery.partition].beside[delivery.lease]
@@ -520,8 +520,8 @@ class OwnLeases(Invariant):
 
     name = "Q13 own leases"
 
-    def final(self, final: Final) -> None:
+    def check_final(self, final: Final) -> None:
         for judged in final.queues:
             for partition, group in judged.groups.items():
                 for wrong in group.holdings.wrong:
-                    self.violated(f"{judged.history.name}, {partition} {wrong}")
+                    self.raise_violation(f"{judged.history.name}, {partition} {wrong}")

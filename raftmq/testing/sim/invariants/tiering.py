@@ -9,7 +9,7 @@ from raftmq.core.records.manifest import RemoteSegment
 from raftmq.node.storage.segments.file_format import decode_index, index_bytes, split_rows
 from raftmq.node.tiering import layout
 from raftmq.testing.sim.invariants.base import ReplicaObservation
-from raftmq.testing.sim.scenarios.retention_scenario import Histories, History
+from raftmq.testing.sim.scenarios.retention_scenario import CommittedLog, Histories
 
 
 class EvictedRecords:
@@ -49,7 +49,9 @@ class EvictedRecords:
             if segment.next_offset > newest_start and self._verified.get(key) != (segment, objects.get(key)):
                 if key not in objects:
                     return f"offset {offset} was evicted, but the bucket has no object {key}"
-                if problem := _difference(self._histories.of(sight.group_id), segment, objects[key], newest_start):
+                if problem := _difference(
+                    self._histories.for_group(sight.group_id), segment, objects[key], newest_start
+                ):
                     return f"offset {offset} was evicted, but {key} {problem}"
                 self._verified[key] = segment, objects[key]
             offset = segment.next_offset
@@ -59,7 +61,7 @@ class EvictedRecords:
         return ""
 
 
-def _difference(history: History, segment: RemoteSegment, content: bytes, log_start: Offset) -> str:
+def _difference(history: CommittedLog, segment: RemoteSegment, content: bytes, log_start: Offset) -> str:
     later = (history.entry(LogIndex(index)) for index in range(segment.last_index + 1, len(history.chains)))
     proposed = (
         commands.decode(entry.inline, entry.version)

@@ -47,7 +47,7 @@ class StableEnd(Invariant):
     def __init__(self) -> None:
         self._partitions: dict[GroupId, _Partition] = {}
 
-    def committed(self, sight: ReplicaObservation, entry: LogEntry) -> None:
+    def on_commit(self, sight: ReplicaObservation, entry: LogEntry) -> None:
         partition = self._partitions.setdefault(sight.group_id, _Partition())
         if entry.kind is EntryKind.DATA and entry.version == TRANSACTION_VERSION:
             header = types_pb2.BatchHeader.FromString(entry.inline)
@@ -57,11 +57,11 @@ class StableEnd(Invariant):
                 partition.open.setdefault(header.producer_id, entry.base_offset)
         partition.ends.append(min(partition.open.values(), default=entry.next_offset))
         if partition.ends[-1] < partition.ends[-2]:
-            self.violated(
+            self.raise_violation(
                 f"group {sight.group_id}: entry {entry.index} moves the last stable offset back to {partition.ends[-1]}"
             )
 
-    def saw(self, sight: ReplicaObservation) -> None:
+    def on_replica_changed(self, sight: ReplicaObservation) -> None:
         machine = sight.group.machine
         partition = self._partitions.get(sight.group_id)
         if (
@@ -72,7 +72,7 @@ class StableEnd(Invariant):
             return
         stable = partition.ends[machine.applied_index]
         if machine.last_stable_offset != stable:
-            self.violated(
+            self.raise_violation(
                 f"{sight} has the last stable offset {machine.last_stable_offset} at applied index "
                 f"{machine.applied_index}; expected {stable}"
             )
@@ -98,11 +98,11 @@ class Decisions(Invariant):
         self._found: dict[tuple[int, int, int, bool], str] = {}
         """The markers found in partitions, each with its first location."""
 
-    def saw(self, sight: ReplicaObservation) -> None:
+    def on_replica_changed(self, sight: ReplicaObservation) -> None:
         if not isinstance(sight.group.machine, TransactionsMachine):
             return
         machine = self._machines.setdefault(sight.group_id, TransactionsMachine())
-        history = self._histories.of(sight.group_id)
+        history = self._histories.for_group(sight.group_id)
         for index in range(machine.applied_index + 1, len(history.chains)):
             for result in machine.apply(history.entry(LogIndex(index))):
                 if isinstance(result, Transaction) and result.ended is not None and result.state.is_ending:
@@ -116,14 +116,14 @@ class Decisions(Invariant):
             first = self._decided.setdefault((last.producer_id, last.epoch, last.number), last.commit)
             self.require(first == last.commit, f"{last} contradicts an earlier decision for this transaction")
 
-    def committed(self, sight: ReplicaObservation, entry: LogEntry) -> None:
+    def on_commit(self, sight: ReplicaObservation, entry: LogEntry) -> None:
         if entry.kind is EntryKind.DATA and entry.version == TRANSACTION_VERSION:
             header = types_pb2.BatchHeader.FromString(entry.inline)
             if header.flags & FLAG_CONTROL:
                 end = header.producer_id, header.producer_epoch, header.first_sequence, bool(header.flags & FLAG_COMMIT)
                 self._found.setdefault(end, f"entry {entry.index} of group {sight.group_id}")
 
-    def final(self, final: Final) -> None:
+    def check_final(self, final: Final) -> None:
         for end, where in self._found.items():
             self.require(end in self._ends, f"{where} ends a transaction as {end}, but no coordinator decided that")
 
@@ -140,7 +140,7 @@ class EqualCoordinators(Invariant):
     def __init__(self) -> None:
         self._states: dict[tuple[GroupId, LogIndex], dict[str, Transaction]] = {}
 
-    def saw(self, sight: ReplicaObservation) -> None:
+    def on_replica_changed(self, sight: ReplicaObservation) -> None:
         machine = sight.group.machine
         if not isinstance(machine, TransactionsMachine) or machine.applied_index == 0 or not sight.has_applied:
             return
@@ -175,12 +175,12 @@ class OneFate(Invariant):
     def __init__(self, histories: Histories) -> None:
         self._histories = histories
 
-    def final(self, final: Final) -> None:
+    def check_final(self, final: Final) -> None:
         units = [unit for unit in final.oracle.transactions if unit.acknowledged or unit.offsets]
         if not units:
             return
         stored = {value for records in final.read.values() for _, value, _ in records}
-        counting = [unit for unit in units if _counts(unit, stored)]
+        counting = [unit for unit in units if _is_committed(unit, stored)]
         for partition, logs in final.logs.items():
             final.oracle.counts["messages billed"] += self._check_messages(partition, logs[0], counting)
         counted = self._counted_offsets()
@@ -222,7 +222,7 @@ class OneFate(Invariant):
         topic = self._histories.metadata().topics.get(GROUPS_TOPIC)
         counted = set[int]()
         for partition in () if topic is None else topic.partitions:
-            history = self._histories.of(partition.group)
+            history = self._histories.for_group(partition.group)
             machine = GroupsMachine()
             for index in range(1, len(history.chains)):
                 machine.apply(history.entry(LogIndex(index)))
@@ -231,7 +231,7 @@ class OneFate(Invariant):
         return counted
 
 
-def _counts(unit: Unit, stored: set[bytes]) -> bool:
+def _is_committed(unit: Unit, stored: set[bytes]) -> bool:
     """Return whether a transaction is committed.
 
     If its client does not know, this is inferred from its records, of which one was acknowledged.

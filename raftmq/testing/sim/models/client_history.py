@@ -41,7 +41,7 @@ class Answer(Enum):
     UNKNOWN = "unknown"
 
     @classmethod
-    def of(cls, error: BaseException) -> Answer:
+    def from_error(cls, error: BaseException) -> Answer:
         return cls.FAILED if outcome_of(error) is Sure.FAIL else cls.UNKNOWN
 
 
@@ -122,7 +122,7 @@ class Unit:
     """The consumer group offsets that it tried to commit, each with whether that was confirmed."""
 
 
-class Keyed(NamedTuple):
+class KeyedRecord(NamedTuple):
     """A record of a compacted topic. A `value` of None is a tombstone."""
 
     offset: int
@@ -130,7 +130,7 @@ class Keyed(NamedTuple):
     value: bytes | None
 
     @classmethod
-    def of(cls, offset: int, record: types_pb2.Record) -> Keyed:
+    def from_record(cls, offset: int, record: types_pb2.Record) -> KeyedRecord:
         return cls(offset, record.key, record.value if record.HasField("value") else None)
 
 
@@ -140,7 +140,7 @@ class KeyedRead:
 
     first: int
     end: int
-    records: tuple[Keyed, ...]
+    records: tuple[KeyedRecord, ...]
     committed: int
     """The last entry that any replica knew to be committed when the answer came."""
 
@@ -168,7 +168,7 @@ class Oracle:
         """When each worker began to close, by the name under which it held its leases."""
         self.results: list[PublishedResults] = []
         self.transactions: list[Unit] = []
-        self.keyed: list[Keyed] = []
+        self.keyed: list[KeyedRecord] = []
         """The acknowledged records of the compacted topic. The next two fields hold its reads and its final table."""
         self.keyed_reads: list[KeyedRead] = []
         self.table: dict[bytes, bytes] | None = None
@@ -187,7 +187,7 @@ class Oracle:
 
     # -- records -----------------------------------------------------------------------------------------------------
 
-    def sending(self, value: bytes, partition: Partition, acks: Acks, client: str = "") -> Send:
+    def begin_send(self, value: bytes, partition: Partition, acks: Acks, client: str = "") -> Send:
         """Record the start of a send.
 
         Records with the same `client` must keep their order; without one, there is no order.
@@ -197,7 +197,7 @@ class Oracle:
         send = self.sends[value] = Send(value, partition, acks, client, self.new_time())
         return send
 
-    def sent(self, send: Send, receipt: RecordReceipt) -> None:
+    def note_send_succeeded(self, send: Send, receipt: RecordReceipt) -> None:
         send.answer, send.offset, send.epoch = Answer.OK, receipt.offset, receipt.leader_epoch
         send.log_index, send.replicas = receipt.batch.log_index, receipt.replicas
         send.returned = self.new_time()
@@ -210,25 +210,25 @@ class Oracle:
         if send.is_promised and send.offset is not None:
             self.ends[send.partition] = max(self.ends.get(send.partition, 0), send.offset + 1)
 
-    def unsent(self, send: Send, error: BaseException) -> None:
+    def note_send_failed(self, send: Send, error: BaseException) -> None:
         """Record that a send returned an error, as either a certain failure or an unknown outcome."""
-        send.answer, send.returned = Answer.of(error), self.new_time()
+        send.answer, send.returned = Answer.from_error(error), self.new_time()
         send.is_surely_stored = isinstance(error, RaftmqError) and error.outcome is Outcome.APPLIED
         send.reason = error.reason if isinstance(error, RaftmqError) else repr(error)
         self.counts[f"records {send.answer.value}"] += 1
         self.counts[f"error {send.reason}"] += 1
         self._heard(send)
 
-    def polled(self, client: str, partition: Partition, expected: int, record: ConsumedRecord) -> None:
+    def note_polled(self, client: str, partition: Partition, expected: int, record: ConsumedRecord) -> None:
         """Record that a consumer, which expected the offset `expected`, received a record."""
         self.counts["records consumed"] += 1
         self._polled.update(b"%b %d %b\n" % (client.encode(), record.offset, record.value or b""))
         session, following = self._positions.get((client, partition), (0, -1))
-        while expected < record.offset and expected in self.record.given_up.get(named(partition), ()):
+        while expected < record.offset and expected in self.record.given_up.get(partition_name(partition), ()):
             expected += 1
         session += expected != following
-        reader = self.record.readers.of(f"{client} of {named(partition)} session {session}")
-        at = self.record.partitions.of(named(partition))
+        reader = self.record.readers.number_for(f"{client} of {partition_name(partition)} session {session}")
+        at = self.record.partitions.number_for(partition_name(partition))
         value = self._number(record.value or b"")
         self.record.positions.setdefault((reader, at), expected)
         self.record.polls.add(reader, at, self.new_time(), record.offset, value, 0)
@@ -267,30 +267,30 @@ class Oracle:
 
     # -- questions ---------------------------------------------------------------------------------------------------
 
-    def asking(self) -> int:
+    def begin_offsets_request(self) -> int:
         """Record that a client requests the end offsets of partitions, and return the time of the request."""
         return self.new_time()
 
-    def bounds(self, since: int, topic: str, answers: Sequence[PartitionOffsets], least: int = -1) -> None:
+    def note_bounds(self, since: int, topic: str, answers: Sequence[PartitionOffsets], least: int = -1) -> None:
         """Record the response to an end offset request. If any replica may answer, `least` is the lowest valid end
         offset.
         """
         self.counts["bounds answered"] += len(answers)
         now = self.new_time()
         for offsets in answers:
-            partition = self.record.partitions.of(f"{topic}/{offsets.partition}")
+            partition = self.record.partitions.number_for(f"{topic}/{offsets.partition}")
             latest = Latest(since, now, partition, offsets.log_start_offset, offsets.high_watermark, least)
             self.record.latest.append(latest)
 
     # -- topics ------------------------------------------------------------------------------------------------------
 
-    def changing(self, action: Literal["create", "delete"], name: str) -> TopicChange:
+    def begin_topic_change(self, action: Literal["create", "delete"], name: str) -> TopicChange:
         change = TopicChange(action, name, TopicOperation(action, name, self.new_time()))
         self.record.topics.append(change.told)
         self._heard(change)
         return change
 
-    def changed(self, change: TopicChange, topic_id: int = 0) -> None:
+    def note_topic_changed(self, change: TopicChange, topic_id: int = 0) -> None:
         change.answer = Answer.OK
         change.topic_id = topic_id
         self.counts[f"topics {change.action}d"] += 1
@@ -299,9 +299,9 @@ class Oracle:
         change.told.topics = {change.name: topic_id} if topic_id else {}
         self._heard(change)
 
-    def unchanged(self, change: TopicChange, error: RaftmqError) -> None:
+    def note_topic_change_failed(self, change: TopicChange, error: RaftmqError) -> None:
         """Record that a topic change failed, as far as its client knows."""
-        change.answer = Answer.of(error)
+        change.answer = Answer.from_error(error)
         self.counts[f"topics {error.reason}"] += 1
         change.told.returned, change.told.outcome = self.new_time(), outcome_of(error)
         self._heard(change)
@@ -324,8 +324,8 @@ class Oracle:
                 outcome = Sure.INFO
             offset = -1 if send.offset is None or not is_sure else send.offset
             history.sends.add(
-                history.clients.of(send.client),
-                history.partitions.of(named(send.partition)),
+                history.clients.number_for(send.client),
+                history.partitions.number_for(partition_name(send.partition)),
                 self._number(send.value),
                 send.invoked,
                 send.returned,
@@ -342,16 +342,18 @@ class Oracle:
     def read(self, partition: Partition, records: Sequence[tuple[int, bytes, int]]) -> None:
         """Record the final read of a partition: the offset, value and leader epoch of each record."""
         for offset, value, epoch in records:
-            self.record.stored(named(partition), offset, self._number(value or b""), epoch)
+            self.record.add_stored(partition_name(partition), offset, self._number(value or b""), epoch)
 
-    def replica(self, node: int, partition: Partition, entries: Sequence[LogEntry]) -> None:
+    def note_replica(self, node: int, partition: Partition, entries: Sequence[LogEntry]) -> None:
         """Record a node's copy of a partition once the cluster is idle."""
         rows = [(offset, self._number(value or b""), term) for offset, value, term in records(entries)]
         chain = blake2b(repr([entry.row for entry in entries]).encode(), digest_size=8).hexdigest()
         end = entries[-1].next_offset if entries else 0
-        self.record.replicas.append(Replica(node, named(partition), len(entries), chain, end, fingerprints(rows)))
+        self.record.replicas.append(
+            Replica(node, partition_name(partition), len(entries), chain, end, fingerprints(rows))
+        )
 
 
-def named(partition: Partition) -> str:
+def partition_name(partition: Partition) -> str:
     """Return the name of the partition in histories."""
     return f"{partition.topic}/{partition.number}"

@@ -55,17 +55,17 @@ class HeldLeases:
         `tick`, and check that the broker's `answer` agrees."""
         match op, answer:
             case Grant() as grant, Granted() as granted:
-                self._granted(granted, tick, grant.lease_ms or settings.lease_ms)
+                self._check_grant(granted, tick, grant.lease_ms or settings.lease_ms)
             case Extend() as extend, Extended():
                 for held in self._held.values():
                     if held.lease == extend.lease and held.deadline > tick and not held.is_own:
                         held.deadline = max(held.deadline, tick + extend.lease_ms)
             case Retime() as retime, Retimed(statuses):
                 for offset, status in zip(retime.offsets, statuses, strict=True):
-                    self._retimed(retime, offset, status, tick)
+                    self._check_lease_change(retime, offset, status, tick)
             case Settle() as settle, Settled(statuses):
                 for offset, status in zip(settle.offsets, statuses, strict=True):
-                    self._settled(settle, offset, status, tick, takes_late=settings.late_acks)
+                    self._check_settlement(settle, offset, status, tick, takes_late=settings.late_acks)
             case Reserve() as reserve, Settled(statuses):
                 for offset, status in zip(reserve.offsets, statuses, strict=True):
                     if status is Status.OK:
@@ -78,7 +78,7 @@ class HeldLeases:
         held = self._held.get(offset)
         return held if held is not None and held.deadline > tick else None
 
-    def _granted(self, answer: Granted, tick: int, lease_ms: int) -> None:
+    def _check_grant(self, answer: Granted, tick: int, lease_ms: int) -> None:
         for offset in answer.offsets:
             if (held := self._holder(offset, tick)) is not None:
                 self.wrong.append(
@@ -93,7 +93,7 @@ class HeldLeases:
             elif (reported_ms := answer.first_ms.get(offset, 0)) != self._first_ms[offset]:
                 self.wrong.append(f"offset {offset}: first delivered at {self._first_ms[offset]}, not at {reported_ms}")
 
-    def _retimed(self, op: Retime, offset: int, status: Status, tick: int) -> None:
+    def _check_lease_change(self, op: Retime, offset: int, status: Status, tick: int) -> None:
         held = self._holder(offset, tick)
         if (held is not None and held.lease == op.lease) != (status is Status.OK):
             self.wrong.append(
@@ -111,7 +111,7 @@ class HeldLeases:
             self.counts[f"leases of single messages {change}"] += 1
             held.deadline, held.is_own = deadline, not held.is_single
 
-    def _settled(self, op: Settle, offset: int, status: Status, tick: int, *, takes_late: bool) -> None:
+    def _check_settlement(self, op: Settle, offset: int, status: Status, tick: int, *, takes_late: bool) -> None:
         held = self._holder(offset, tick)
         is_taken = status not in (Status.LEASE_EXPIRED, Status.DUPLICATE)
         may_be_late = takes_late and op.kind is SettleKind.ACK

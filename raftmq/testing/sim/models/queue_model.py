@@ -47,10 +47,10 @@ from raftmq.core.raft.types import EntryKind
 from raftmq.core.records.batch import VERDICTS_VERSION
 from raftmq.core.records.headers import DEAD_LETTER_PREFIX
 from raftmq.core.records.log_entry import LogEntry
-from raftmq.testing.history.history import ENDED, FOREIGN, Left, Outcome, Queue
+from raftmq.testing.history.history import ENDED, FOREIGN, LeftoverMessage, Outcome, Queue
 from raftmq.testing.sim.models.client_history import Partition
 from raftmq.testing.sim.models.lease_model import HeldLeases
-from raftmq.testing.sim.scenarios.retention_scenario import stored
+from raftmq.testing.sim.scenarios.retention_scenario import visible_records
 from raftmq.testing.sim.workloads.queue_workload import QueuePlan
 from raftmq.v1 import types_pb2
 
@@ -74,7 +74,7 @@ class Letter(NamedTuple):
 
 
 def letters_in(entries: Sequence[LogEntry], letters: dict[LetterOf, list[Letter]]) -> None:
-    for _, record, _ in stored(entries):
+    for _, record, _ in visible_records(entries):
         headers = {header.name.removeprefix(DEAD_LETTER_PREFIX): header.value.decode() for header in record.headers}
         if "group" in headers:
             of = LetterOf(
@@ -171,13 +171,13 @@ class Group:
     """Messages that awaited redelivery when a later one with their key was acknowledged, and the offset of that one."""
     _grants: Counter[int] = field(default_factory=Counter)
 
-    def life(self, offset: int) -> Life:
+    def delivery_cycle(self, offset: int) -> Life:
         """Return a message's delivery cycle: how often the queue's offset was reset, and how often the message
         was redriven since the last reset.
         """
         return Life(self.seeks, self.drives[offset])
 
-    def granted(self, answer: Granted, term: Term, wall_ms: int) -> None:
+    def note_granted(self, answer: Granted, term: Term, wall_ms: int) -> None:
         if answer.lease:
             self.granted_in[answer.lease] = term
         for offset in answer.offsets:
@@ -185,18 +185,18 @@ class Group:
                 self.first_granted.setdefault(offset, wall_ms)
             self._grants[offset] += 1
             self.attempts[answer.lease, offset] = self._grants[offset]
-            self.lives[answer.lease, offset] = self.life(offset)
+            self.lives[answer.lease, offset] = self.delivery_cycle(offset)
 
-    def undelivered(self, offset: int) -> None:
+    def note_undelivered(self, offset: int) -> None:
         self._grants[offset] -= 1
 
-    def parked(self, offset: int, reason: str, wall_ms: int) -> None:
+    def note_parked(self, offset: int, reason: str, wall_ms: int) -> None:
         if reason == TOO_MANY_DELIVERIES:
-            self.exhausted[offset, self.life(offset)] = self._grants[offset]
+            self.exhausted[offset, self.delivery_cycle(offset)] = self._grants[offset]
         elif reason == QueueCounter.EXPIRED.name:
             self.expired_at[offset] = wall_ms
 
-    def sought(self) -> None:
+    def note_seek(self) -> None:
         self.seeks += 1
         self.drives.clear()
         self._grants.clear()
@@ -237,11 +237,11 @@ def replay(entries: Iterable[LogEntry]) -> QueueLog:
     for entry in entries:
         before = {queue_id: _places(group) for queue_id, group in machine.queues.groups.items()}
         frontiers = {queue_id: group.frontier for queue_id, group in machine.queues.groups.items()}
-        reserved = {queue_id: _reserved(group) for queue_id, group in machine.queues.groups.items()}
+        reserved = {queue_id: _reserved_offsets(group) for queue_id, group in machine.queues.groups.items()}
         holders = {queue_id: set(group.leases.holders) for queue_id, group in machine.queues.groups.items()}
         answers = machine.apply(entry)
         truth.appended.update(dict.fromkeys(range(entry.base_offset, entry.next_offset), entry.wall_ms))
-        for offset, record, _ in stored([entry]):
+        for offset, record, _ in visible_records([entry]):
             _note_record(truth, offset, record)
         settled: set[tuple[QueueId, int]] = set()
         command = commands.decode(entry.inline, entry.version) if entry.kind is EntryKind.COMMAND else None
@@ -353,7 +353,7 @@ def _places(group: QueueGroup) -> tuple[set[int], set[int]]:
     return set(group.open), set(group.parked.offsets)
 
 
-def _reserved(group: QueueGroup) -> set[int]:
+def _reserved_offsets(group: QueueGroup) -> set[int]:
     """Return the offsets of the messages that an open transaction has acknowledged but not yet committed."""
     return {offset for _, lease in group.leases if lease.producer_id for offset in lease.offsets}
 
@@ -372,7 +372,7 @@ def _note(
     group.holdings.note(op, answer, entry.log_tick, state.settings)
     match answer:
         case Granted():
-            group.granted(answer, entry.term, entry.wall_ms)
+            group.note_granted(answer, entry.term, entry.wall_ms)
             keys = [truth.keys[offset] for offset in answer.offsets if offset in truth.keys]
             truth.counts["messages leased behind one of their key"] += state.is_ordered * (len(keys) - len(set(keys)))
         case Settled() if isinstance(op, Settle):
@@ -381,7 +381,7 @@ def _note(
             group.due.update((options.offset, options.deliver_at_ms) for options in op.options if options.deliver_at_ms)
             group.sizes.update((at, size) for at, size in enumerate(op.sizes, op.first) if at not in op.hidden)
         case Sought():
-            group.sought()
+            group.note_seek()
             truth.counts["queues sought"] += 1
         case Done() if isinstance(op, Cancel):
             group.cancelled.add(op.offset)
@@ -393,7 +393,7 @@ def _note(
                 _note_letter(truth, group, state, entry.term, offset, op)
         case Redriven():
             for offset in answer.offsets:
-                group.ended[offset, group.life(offset)] = "parked"
+                group.ended[offset, group.delivery_cycle(offset)] = "parked"
                 group.drives[offset] += 1
                 truth.counts["messages redriven after their time"] += 0 < truth.expires.get(offset, 0) <= entry.wall_ms
             truth.counts["messages redriven"] += len(answer.offsets)
@@ -406,7 +406,7 @@ def _note_letter(truth: QueueLog, group: Group, state: QueueGroup, term: Term, o
     Nothing is recorded if the message is no longer a dead letter, was dead-lettered again, or was already recorded.
     """
     if op.remove:
-        is_taken = offset not in state.open and group.ended.get((offset, group.life(offset))) == "parked"
+        is_taken = offset not in state.open and group.ended.get((offset, group.delivery_cycle(offset))) == "parked"
     else:
         is_taken = offset in state.parked.routed
     if not is_taken or group.said_of.get(offset) == group.parkings[offset]:
@@ -432,43 +432,43 @@ def _note_settlements(
         if status is Status.DUPLICATE:
             continue
         if op.undelivered:
-            group.undelivered(offset)
+            group.note_undelivered(offset)
             truth.counts["messages given back unseen"] += 1
         if group.granted_in.get(op.lease) != entry.term:
             truth.counts["settlements under another leader"] += 1
         if op.kind is SettleKind.ACK:
             settled.add((op.group, offset))
             group.acked[offset, group.seeks] = op.lease, key
-            if group.lives.get((op.lease, offset)) != group.life(offset):
+            if group.lives.get((op.lease, offset)) != group.delivery_cycle(offset):
                 group.acked_late.add(offset)
-                group.ended[offset, group.life(offset)] = "gone"
+                group.ended[offset, group.delivery_cycle(offset)] = "gone"
         elif op.kind is SettleKind.PARK or status in (Status.PARKED, Status.DROPPED):
             # This is also needed here, because a later operation in this entry may reset the group.
-            group.ended[offset, group.life(offset)] = "gone" if status is Status.DROPPED else "parked"
+            group.ended[offset, group.delivery_cycle(offset)] = "gone" if status is Status.DROPPED else "parked"
 
 
 def _note_ends(truth: QueueLog, group: Group, before: tuple[set[int], set[int]], acked: set[int], term: Term) -> None:
     """Record the messages that a log entry dead-lettered or removed without an acknowledgement."""
     now = _places(group.state)
     for offset in sorted(now[1] - before[1]):
-        group.ended[offset, group.life(offset)] = "parked"
+        group.ended[offset, group.delivery_cycle(offset)] = "parked"
         group.parkings[offset] += 1
         group.parked_in[offset] = term
         truth.counts["messages parked"] += 1
         if (parked := group.state.parked.get(offset)) and parked.reason in (*UNWORKED, TOO_MANY_DELIVERIES):
             truth.counts[f"messages parked as {parked.reason}"] += 1
-            group.parked(offset, parked.reason, parked.wall_ms)
+            group.note_parked(offset, parked.reason, parked.wall_ms)
     for offset in sorted(before[0] - now[0] - acked):
         if offset in before[1] and offset in group.removed:
             continue  # it was parked, and is in the dead-letter topic
-        group.ended[offset, group.life(offset)] = "gone"
+        group.ended[offset, group.delivery_cycle(offset)] = "gone"
         truth.counts["messages gone"] += 1
 
 
 # -- histories, life by life -------------------------------------------------------------------------------------------
 
 
-def lives(queue: Queue, truths: Mapping[str, Group]) -> dict[str, Queue]:
+def split_at_resets(queue: Queue, truths: Mapping[str, Group]) -> dict[str, Queue]:
     """Split a work queue's history at each reset of its offset, so that each part can be checked separately.
 
     Each part gets a name, and redriven messages are placed in separate partitions.
@@ -489,28 +489,34 @@ def lives(queue: Queue, truths: Mapping[str, Group]) -> dict[str, Queue]:
     for delivery in queue.deliveries:
         life = lives_by_token.get((delivery.partition, delivery.lease, delivery.offset))
         if life is not None:
-            era(life.era).deliveries.append(delivery._replace(partition=_renamed(delivery.partition, life)))
+            era(life.era).deliveries.append(
+                delivery._replace(partition=_partition_name_for_life(delivery.partition, life))
+            )
     for settlement in queue.settlements:
         life = lives_by_token.get((settlement.partition, settlement.lease, settlement.offset))
         if life is not None:
-            era(life.era).settlements.append(replace(settlement, partition=_renamed(settlement.partition, life)))
+            era(life.era).settlements.append(
+                replace(settlement, partition=_partition_name_for_life(settlement.partition, life))
+            )
     for partition, group in truths.items():
         for (offset, life), how in group.ended.items():
-            left = _left(group, _renamed(partition, life), offset, how, life)
+            left = _final_message_state(group, _partition_name_for_life(partition, life), offset, how, life)
             era(life.era).left[left.partition, left.offset] = left
     return {eras[number].name: eras[number] for number in sorted(eras)}
 
 
-def _renamed(partition: str, life: Life) -> str:
+def _partition_name_for_life(partition: str, life: Life) -> str:
     return f"{partition} redriven {life.drives}" if life.drives else partition
 
 
-def _left(group: Group, partition: str, offset: int, how: str, life: Life) -> Left:
+def _final_message_state(group: Group, partition: str, offset: int, how: str, life: Life) -> LeftoverMessage:
     assert how in ENDED
     records = group.state.records
-    letter = group.state.parked.get(offset) if life == group.life(offset) else None
+    letter = group.state.parked.get(offset) if life == group.delivery_cycle(offset) else None
     reason = "" if letter is None else letter.reason
-    return Left(partition, offset, how, FOREIGN, records.deliveries[offset], records.failures[offset], reason)
+    return LeftoverMessage(
+        partition, offset, how, FOREIGN, records.deliveries[offset], records.failures[offset], reason
+    )
 
 
 @dataclass(slots=True)
@@ -526,7 +532,7 @@ class QueueOutcome:
     """Whether the retention of the topic or of another group may remove records before this group completes them."""
 
 
-def judged(
+def replay_queue_outcomes(
     plans: Sequence[QueuePlan], histories: Mapping[str, Queue], logs: Mapping[Partition, Sequence[Sequence[LogEntry]]],
     ids: Mapping[str, QueueId], forgets: bool,
 ) -> list[QueueOutcome]:  # fmt: skip
@@ -549,7 +555,7 @@ def judged(
     return result
 
 
-def acknowledged(queue: Queue, partition: str, group: Group) -> set[int]:
+def possibly_acknowledged(queue: Queue, partition: str, group: Group) -> set[int]:
     """Return the offsets that a worker may have acknowledged since the queue's offset was last reset."""
     return {
         settlement.offset

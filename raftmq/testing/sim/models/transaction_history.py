@@ -43,7 +43,7 @@ class TransactionHistory:
         self._offset += 1
         return self._offset
 
-    def told(self, user: str, name: str, producer_id: int, epoch: int) -> None:
+    def note_producer_id(self, user: str, name: str, producer_id: int, epoch: int) -> None:
         """Record that `user` received this producer id and epoch, which no other process may receive."""
         first = self._users.setdefault((producer_id, epoch), user)
         assert first == user, (
@@ -51,20 +51,20 @@ class TransactionHistory:
             "has"
         )
 
-    def taking_over(self, name: str) -> Claim:
+    def note_takeover_started(self, name: str) -> Claim:
         """Record that a process starts to take over the id `name`."""
         claim = Claim(name, self._oracle.new_time())
         self._claims.setdefault(name, []).append(claim)
         return claim
 
-    def took_over(self, claim: Claim, user: str, producer_id: int, epoch: int) -> None:
+    def note_takeover_done(self, claim: Claim, user: str, producer_id: int, epoch: int) -> None:
         """Record that `user` took over the id, which fences all its earlier users."""
         claim.returned = self._oracle.new_time()
-        self.told(user, claim.id, producer_id, epoch)
+        self.note_producer_id(user, claim.id, producer_id, epoch)
         self.counts["ids taken over"] += 1
         self._taken_over[producer_id] = max(self._taken_over.get(producer_id, (0, 0)), (epoch, self._oracle.new_time()))
 
-    def fenced(self, claim: Claim, user: str, why: RaftmqError) -> None:
+    def check_fencing(self, claim: Claim, user: str, why: RaftmqError) -> None:
         """Check that the fencing of `user` is explained by a takeover of its transactional id. Its transaction must not
         have timed out.
 
@@ -76,19 +76,19 @@ class TransactionHistory:
             f"T3 fencing: {user} is fenced, but no other producer has used {claim.id} since {claim.invoked}: {why}"
         )
 
-    def begins(self, name: str, producer_id: int, epoch: int) -> Unit:
+    def begin_transaction(self, name: str, producer_id: int, epoch: int) -> Unit:
         unit = Unit(f"{name}, {producer_id}/{epoch}", (producer_id, epoch))
         self._oracle.transactions.append(unit)
         return unit
 
-    def sending(self, unit: Unit, send: Send) -> int:
+    def begin_send(self, unit: Unit, send: Send) -> int:
         """Record the start of a send, and return its index in the transaction."""
         send.answer = Answer.FAILED
         send.reason = "not committed"
         unit.sends.append((send, None))
         return len(unit.sends) - 1
 
-    def stored(self, unit: Unit, place: int, receipt: RecordReceipt) -> None:
+    def note_stored(self, unit: Unit, place: int, receipt: RecordReceipt) -> None:
         """Record that a send was acknowledged."""
         send, before = unit.sends[place]
         assert before is None or before.offset == receipt.offset, f"{send}: {before}, then {receipt}"
@@ -100,21 +100,21 @@ class TransactionHistory:
         )
         unit.sends[place] = send, receipt
 
-    def committing(self, unit: Unit) -> None:
+    def begin_commit(self, unit: Unit) -> None:
         """Record a commit request. From now on, the transaction may be committed whatever the response is."""
         unit.outcome = Outcome.INFO
         for send, _ in unit.sends:
             send.answer = Answer.UNKNOWN
             send.reason = "the end is in doubt"
 
-    def committed(self, unit: Unit) -> None:
+    def note_committed(self, unit: Unit) -> None:
         unit.outcome = Outcome.OK
         self.counts["transactions committed"] += 1
         for send, receipt in unit.sends:
             if receipt is not None:
-                self._oracle.sent(send, receipt)
+                self._oracle.note_send_succeeded(send, receipt)
 
-    def aborted(self, unit: Unit) -> None:
+    def note_aborted(self, unit: Unit) -> None:
         """Record that the transaction is certainly aborted."""
         unit.outcome = Outcome.FAIL
         self.counts["transactions aborted"] += 1

@@ -29,7 +29,7 @@ from raftmq.testing.sim.pairs.feature_catalog import (
 )
 from raftmq.testing.sim.pairs.feature_selection import TOPIC
 from raftmq.testing.sim.pairs.shared_state import Context
-from raftmq.testing.sim.workloads.workload import Task, until_done
+from raftmq.testing.sim.workloads.workload import Task, retry_until_done
 
 RETRY_PAUSE_S = 0.1
 
@@ -63,9 +63,9 @@ class Operator:
             await policies.set_first(context, task)
         await self._create(task)
         for feature in doubtful:
-            await self._ask_for(task, feature)
+            await self._try_enable_feature(task, feature)
 
-    async def _ask_for(self, task: Task, feature: Feature) -> None:
+    async def _try_enable_feature(self, task: Task, feature: Feature) -> None:
         """Try to enable `feature` on the topic, and add it to the run's features if that succeeds.
 
         If the cluster rejects an incompatible feature, the error must name the conflicting setting.
@@ -73,7 +73,7 @@ class Operator:
         context = self._context
         settings: dict[str, Any] = {**feature.topic_settings}
         try:
-            await until_done(lambda: task.client.admin.alter_topic(TOPIC, **settings))
+            await retry_until_done(lambda: task.client.admin.alter_topic(TOPIC, **settings))
         except (InvalidArgument, PreconditionFailed) as error:
             for pair in rejections(feature, context.features):
                 names = list(pair[0].topic_settings) or ["partitions"]
@@ -95,7 +95,7 @@ class Operator:
         if DEPTH_LIMIT in context.features:
             is_on_group = any(group.depth for group in groups.values())
             settings |= {"max_depth_records": 0} if is_on_group else {"overflow": plan.overflow}
-        await until_done(
+        await retry_until_done(
             lambda: task.client.admin.create_topic(
                 TOPIC,
                 partitions=plan.partitions,
@@ -111,7 +111,7 @@ class Operator:
     async def _add_partitions(self, task: Task) -> None:
         context = self._context
         partitions = context.plan.partitions + task.rng.randint(1, 2)
-        await until_done(
+        await retry_until_done(
             lambda: task.client.admin.alter_topic(TOPIC, partitions=partitions, timeout_ms=5 * context.timeout_ms)
         )
 
@@ -124,9 +124,9 @@ class Operator:
 
         recreation = Request(invoked=context.now())
         context.journal.recreations.append(recreation)
-        await until_done(delete)
+        await retry_until_done(delete)
         await self._create(task)
-        recreation.succeeded(context.now())
+        recreation.note_success(context.now())
 
     async def _move_replica(self, task: Task) -> None:
         """Start a move. The number of attempts is limited, because the spare node may have been drained."""
@@ -155,7 +155,7 @@ class Operator:
             with context.tolerating_errors():
                 taking = BackupJob(client.backups, directory, context.wall_ms)
                 if not (await taking.run("sim", client.cluster_id)).missing:
-                    backup.succeeded(context.now())
+                    backup.note_success(context.now())
                     self.backups[BACKUP] = backup, directory
                     return
             await asyncio.sleep(RETRY_PAUSE_S)

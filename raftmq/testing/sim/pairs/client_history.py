@@ -46,11 +46,11 @@ class Request:
     returned: int = NEVER
     outcome: Outcome = Outcome.INFO
 
-    def succeeded(self, now: int) -> None:
+    def note_success(self, now: int) -> None:
         self.returned = now
         self.outcome = Outcome.OK
 
-    def failed(self, now: int, error: errors.RaftmqError) -> None:
+    def note_failure(self, now: int, error: errors.RaftmqError) -> None:
         self.returned, self.outcome = now, outcome_of(error)
 
 

@@ -17,11 +17,11 @@ from raftmq.core.records.log_entry import LogEntry
 from raftmq.core.records.mirrored_batch import record_offsets
 from raftmq.testing.sim.pairs.client_history import Message, id_in
 from raftmq.testing.sim.pairs.feature_selection import TOPIC
-from raftmq.testing.sim.scenarios.retention_scenario import Histories, left_out
+from raftmq.testing.sim.scenarios.retention_scenario import Histories, hidden_entries
 from raftmq.v1 import types_pb2
 
 
-class Stored(NamedTuple):
+class StoredMessage(NamedTuple):
     message: Message
     key: bytes
     value: bytes | None
@@ -37,7 +37,7 @@ class TopicLogs:
 
     topic: TopicRecord
     """The topic's latest metadata."""
-    records: list[Stored] = field(default_factory=list)
+    records: list[StoredMessage] = field(default_factory=list)
     """Sorted by partition and offset."""
     ends: list[int] = field(default_factory=list)
     """The next offset of each partition."""
@@ -49,10 +49,10 @@ class TopicLogs:
     moves: int = 0
 
     @property
-    def visible(self) -> list[Stored]:
+    def visible(self) -> list[StoredMessage]:
         return [record for record in self.records if record.is_visible]
 
-    def newest(self) -> dict[tuple[int, bytes], Stored]:
+    def newest(self) -> dict[tuple[int, bytes], StoredMessage]:
         """Return the newest visible record for each partition and key."""
         return {(record.message.partition, record.key): record for record in self.visible}
 
@@ -70,7 +70,7 @@ def topic_logs(histories: Histories, name: str = TOPIC) -> list[TopicLogs]:
         for partition in logs.topic.partitions:
             entries = _entries(histories, partition.group)
             logs.records += _records(partition.partition, entries)
-            logs.ends.append(histories.of(partition.group).end)
+            logs.ends.append(histories.for_group(partition.group).end)
             logs.trimmed_ms.append(max((entry.wall_ms for entry in entries if _is_trim(entry)), default=0))
             logs.partition_bytes.append(sum(entry.stored_bytes for entry in entries))
             logs.compactions += sum(map(_is_compaction, entries))
@@ -94,7 +94,7 @@ def first_committed_offsets(histories: Histories, topic_id: int) -> dict[int, in
 
 
 def _entries(histories: Histories, group: GroupId) -> list[LogEntry]:
-    history = histories.of(group)
+    history = histories.for_group(group)
     return [history.entry(LogIndex(index)) for index in range(1, len(history.chains))]
 
 
@@ -112,8 +112,8 @@ def _is_compaction(entry: LogEntry) -> bool:
     return entry.kind is EntryKind.COMMAND and entry.version == commands.COMPACT_COMMAND_VERSION
 
 
-def _records(partition: int, entries: list[LogEntry]) -> Iterator[Stored]:
-    hidden = left_out(entries)
+def _records(partition: int, entries: list[LogEntry]) -> Iterator[StoredMessage]:
+    hidden = hidden_entries(entries)
     for entry in entries:
         if entry.kind is not EntryKind.DATA:
             continue
@@ -125,4 +125,6 @@ def _records(partition: int, entries: list[LogEntry]) -> Iterator[Stored]:
             number = id_in((header.name, header.value) for header in record.headers)
             value = record.value if record.HasField("value") else None
             message = Message(number, partition, offset, entry.wall_ms // 1000)
-            yield Stored(message, record.key, value, entry.wall_ms, record.deliver_at_ms, entry.index not in hidden)
+            yield StoredMessage(
+                message, record.key, value, entry.wall_ms, record.deliver_at_ms, entry.index not in hidden
+            )

@@ -73,7 +73,7 @@ class TokenWorker:
                 await self._retry(wire.token)
                 context.counts["acknowledgements with tokens of a deleted topic"] += 1
                 await self._acknowledge(earlier, old_token)
-            elif self._task.stopping():
+            elif self._task.should_stop():
                 await self._acknowledge(message, wire.token)
             elif MESSAGE_LEASES in context.features and rng.random() < 0.4:
                 await self._lease_alone(delivery, wire.token)
@@ -107,9 +107,9 @@ class TokenWorker:
         try:
             await self._settle(rpc_methods.ACK, queue_pb2.AckRequest(tokens=[token]))
         except RaftmqError as error:
-            completion.failed(context.now(), error)
+            completion.note_failure(context.now(), error)
             raise
-        completion.succeeded(context.now())
+        completion.note_success(context.now())
 
     async def _settle(self, method: Any, request: Any) -> None:
         for failure in (await self._call(method, request)).failures:
@@ -130,11 +130,11 @@ async def work_in_transactions(context: Context, task: Task, group: str) -> None
         await transaction.ack(message)
         await _complete(context, writer, group, message_of(message), transaction, number)
 
-    while not task.stopping():
+    while not task.should_stop():
         with context.tolerating_errors():
             asked = context.now()
             async with task.client.queue(TOPIC, group, worker=task.name, prefetch=1, lease_ms=1_000) as worker:
-                while not task.stopping():
+                while not task.should_stop():
                     if (message := await worker.get(WAIT_MS)) is None:
                         continue
                     first_ms = message.first_delivery_time_ms or 0
@@ -175,7 +175,7 @@ class Member:
                 async with self._consumer() as consumer:
                     async for record in consumer:
                         await self._handle(consumer, record, asked)
-                        if not task.stopping() and task.rng.random() < 0.05:
+                        if not task.should_stop() and task.rng.random() < 0.05:
                             break
             await asyncio.sleep(RETRY_PAUSE_S)
 
@@ -193,7 +193,7 @@ class Member:
         message = message_of(record)
         context.journal.deliveries.append(Delivery(CONSUMER_GROUP_NAME, message, asked, context.now()))
         await task.rest(task.rng.choice((0.0, 0.0, 0.3)) * context.plan.pause_ms / 1000)
-        may_transact = TRANSACTIONS in context.features and record.key != RESULT_KEY and not task.stopping()
+        may_transact = TRANSACTIONS in context.features and record.key != RESULT_KEY and not task.should_stop()
         if may_transact and task.rng.random() < 0.4:
             body = partial(_complete, context, self._writer, CONSUMER_GROUP_NAME, message)
             if await self._writer.transaction(body, commits=task.rng.random() < 0.7, consumer=consumer):
@@ -202,4 +202,4 @@ class Member:
         completion = Completion(invoked=context.now(), group=CONSUMER_GROUP_NAME, message=message)
         context.journal.completions.append(completion)
         await consumer.commit(record)
-        completion.succeeded(context.now())
+        completion.note_success(context.now())

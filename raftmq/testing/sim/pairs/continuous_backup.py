@@ -8,7 +8,7 @@ from contextlib import suppress
 from pathlib import Path
 from random import Random
 
-from raftmq.node.backup.bucket.continuous import DAY_MS, ContinuousBackup, Taken
+from raftmq.node.backup.bucket.continuous import DAY_MS, ContinuousBackup, NewRestorePoint
 from raftmq.node.backup.bucket.download import download
 from raftmq.node.backup.bucket.encoding import Key
 from raftmq.node.backup.bucket.objects import ChainObjects
@@ -32,7 +32,7 @@ async def run(context: Context, task: Task, directory: Path) -> Request:
     rng = task.rng
     client = task.client
     store = SimObjectStore(rng, latency_s=0.001, timeout_s=0.05)
-    faults = store.faults = StoreFaults.all_at(rng.choice((0.0, 0.01, 0.03)))
+    faults = store.faults = StoreFaults.with_rate(rng.choice((0.0, 0.01, 0.03)))
     spoiling = Random(f"spoiled objects {context.cluster.plan.seed}")
     is_spoiled = False
     key = rng.choice((None, Key(bytes(32))))
@@ -45,10 +45,10 @@ async def run(context: Context, task: Task, directory: Path) -> Request:
             backup.pack_bytes = PACK_BYTES
         backup.full_every_ms = 0 if rng.random() < 0.1 else DAY_MS
         request = Request(invoked=context.now())
-        taken = list[Taken]()
+        taken = list[NewRestorePoint]()
         with context.tolerating_errors(), suppress(StoreUnavailable):
-            taken.append(await backup.take())
-            request.succeeded(context.now())
+            taken.append(await backup.take_restore_point())
+            request.note_success(context.now())
             await backup.expire()
         points_left -= len(taken)
         if points_left <= 0 and taken and (point := taken[0].point).is_complete and not point.is_full:
@@ -64,6 +64,6 @@ async def run(context: Context, task: Task, directory: Path) -> Request:
                 context.counts["incremental restore points"] += 1
                 return request
         elif points_left > 0 and spoiling.random() < SPOILED_SHARE:
-            store.spoil(spoiling)
+            store.damage_random_object(spoiling)
             is_spoiled = True
         await asyncio.sleep(PAUSE_S)

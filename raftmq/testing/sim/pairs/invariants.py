@@ -14,7 +14,7 @@ from itertools import zip_longest
 from raftmq.testing.history.history import NEVER, Outcome
 from raftmq.testing.sim.invariants import Violated
 from raftmq.testing.sim.pairs.client_history import Completion, Message, Write
-from raftmq.testing.sim.pairs.committed_logs import Stored, TopicLogs, first_committed_offsets
+from raftmq.testing.sim.pairs.committed_logs import StoredMessage, TopicLogs, first_committed_offsets
 from raftmq.testing.sim.pairs.feature_catalog import (
     COMPACT,
     COMPACT_DELETE,
@@ -70,15 +70,15 @@ class Checks:
 
     def run(self) -> None:
         """Check all properties. Raises Violated if one does not hold."""
-        self._writes()
-        self._transactions()
-        self._retention()
-        self._table()
-        self._deliveries()
-        self._completions()
-        self._timing()
+        self._check_writes()
+        self._check_transactions()
+        self._check_retention()
+        self._check_table()
+        self._check_deliveries()
+        self._check_completions()
+        self._check_timing()
 
-    def _writes(self) -> None:
+    def _check_writes(self) -> None:
         """P1: An acknowledged record is stored once, unchanged, at its reported offset. A rejected one is not stored.
 
         A record may have gone with a deleted topic, unless it was sent after the new topic had been created.
@@ -102,7 +102,7 @@ class Checks:
             )
             _require(is_in_place or write.id in self._deleted_ids, name, f"{write} is stored as {record}")
 
-    def _transactions(self) -> None:
+    def _check_transactions(self) -> None:
         """P2: A transaction's records are all visible or all invisible, matching the outcome reported to its client."""
         for write in self._journal.writes:
             record = self._stored.get(write.id)
@@ -118,7 +118,7 @@ class Checks:
                 f"{'committed' if must_be_visible else 'failed'} (its client was told {outcome.name})",
             )
 
-    def _retention(self) -> None:
+    def _check_retention(self) -> None:
         """P3: A reader gets the visible records of the log in order, and nothing else.
 
         It may miss what compaction can remove, and the start of a partition if a feature removes old records. Nothing
@@ -136,11 +136,11 @@ class Checks:
             is_removable = is_removable or (may_trim and self._is_trimmed(record))
             _require(record.message in read_messages or is_removable, name, f"{record} is lost")
 
-    def _table(self) -> None:
+    def _check_table(self) -> None:
         """P4: A key-value view of a compacted topic has the newest value of each key, and no key that was deleted."""
         if not self._context.compacts:
             return
-        candidates: dict[bytes, list[Stored]] = defaultdict(list)
+        candidates: dict[bytes, list[StoredMessage]] = defaultdict(list)
         for (_, key), record in self._newest.items():
             candidates[key].append(record)
         for key, records in candidates.items():
@@ -150,7 +150,7 @@ class Checks:
             value = self._read.table.get(key)
             _require(value in allowed, "P4 table", f"a table has {value!r} for {key!r}, whose newest is {newest}")
 
-    def _deliveries(self) -> None:
+    def _check_deliveries(self) -> None:
         """P5: A queue or consumer group never receives a record of an open or aborted transaction, a record that is not
         in the log, or one that it had acknowledged or committed before it sent the fetch request."""
         name = "P5 deliveries"
@@ -165,7 +165,7 @@ class Checks:
             since = completed.get((delivery.group, delivery.message), NEVER)
             _require(delivery.asked < since, name, f"{delivery} was completed at {since}")
 
-    def _completions(self) -> None:
+    def _check_completions(self) -> None:
         """P6: Every queue and consumer group acknowledges or commits every readable record, and does so in at most one
         committed transaction."""
         name = "P6 completions"
@@ -191,10 +191,12 @@ class Checks:
                 self._context.counts[f"completions by {group}"] += is_done
 
     def _was_given_up(self, message: Message) -> bool:
-        history = self._context.cluster.checker.histories.of(self._live.topic.partitions[message.partition].group)
+        history = self._context.cluster.checker.histories.for_group(
+            self._live.topic.partitions[message.partition].group
+        )
         return history.is_given_up(message.offset)
 
-    def _timing(self) -> None:
+    def _check_timing(self) -> None:
         """P7: No message is delivered before its scheduled time, or while a per-message lease on it is active.
 
         Leases are checked only if no clock runs more than 10 % fast, with a margin for that.
@@ -226,14 +228,14 @@ class Checks:
         transaction = self._journal.transactions[completion.transaction]
         return transaction.returned if transaction.outcome is Outcome.OK else NEVER
 
-    def _is_compactable(self, record: Stored) -> bool:
+    def _is_compactable(self, record: StoredMessage) -> bool:
         is_replaced = self._newest[record.message.partition, record.key] is not record
         return self._context.compacts and (is_replaced or record.value is None)
 
-    def _is_trimmed(self, record: Stored) -> bool:
+    def _is_trimmed(self, record: StoredMessage) -> bool:
         return record.message.offset < self._read.starts[record.message.partition]
 
-    def _is_dropped(self, record: Stored) -> bool:
+    def _is_dropped(self, record: StoredMessage) -> bool:
         """Return whether ``overflow=drop_oldest`` may have removed a record, even for a batch that was later lost."""
         partition = record.message.partition
         offset = record.message.offset
@@ -242,7 +244,7 @@ class Checks:
         is_deep = self._live.ends[partition] + lost_batch - offset > DEPTH_RECORDS
         return DROP_OLDEST in self._context.features and is_deep and self._is_trimmed(record)
 
-    def _may_miss(self, group: str, record: Stored) -> bool:
+    def _may_miss(self, group: str, record: StoredMessage) -> bool:
         """Whether the documented retention rules allow `record` to be deleted before the queue or consumer group
         `group` has processed it."""
         is_consumer_group = group == CONSUMER_GROUP_NAME

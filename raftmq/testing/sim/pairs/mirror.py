@@ -22,13 +22,13 @@ from raftmq.mirror.raftmq_source import RaftmqSource
 from raftmq.mirror.runner import Mirror, MirrorOptions
 from raftmq.mirror.source import MirrorError, Slice, SourceChanged, SourceGroup, SourceTopic
 from raftmq.testing.sim.invariants import Violated
-from raftmq.testing.sim.pairs.committed_logs import Stored, TopicLogs, topic_logs
+from raftmq.testing.sim.pairs.committed_logs import StoredMessage, TopicLogs, topic_logs
 from raftmq.testing.sim.pairs.consumers import message_of
 from raftmq.testing.sim.pairs.feature_catalog import CONSUMER_GROUP
 from raftmq.testing.sim.pairs.feature_selection import CONSUMER_GROUP_NAME, TOPIC
 from raftmq.testing.sim.pairs.shared_state import Context
 from raftmq.testing.sim.scenarios.retention_scenario import Histories
-from raftmq.testing.sim.workloads.workload import Task, until_done
+from raftmq.testing.sim.workloads.workload import Task, retry_until_done
 
 PREFIX = "copy-of-"
 COPY = PREFIX + TOPIC
@@ -102,7 +102,7 @@ class _Read:
     starts: dict[int, int]
 
 
-class Mirroring:
+class MirrorRun:
     """Runs the mirror of one simulated cluster, and keeps what is needed to judge it."""
 
     def __init__(self, context: Context) -> None:
@@ -115,11 +115,11 @@ class Mirroring:
     async def run(self, task: Task) -> None:
         """Run mirrors until the process is killed. During the faults they are often killed, and sometimes run twice."""
         if self._context.name_prefix:
-            await until_done(lambda: _delete_promoted_copy(task.client))
+            await retry_until_done(lambda: _delete_promoted_copy(task.client))
         while self._source is None:
-            count = 1 if task.stopping() else task.rng.choice((1, 1, 2))
+            count = 1 if task.should_stop() else task.rng.choice((1, 1, 2))
             mirrors = [asyncio.create_task(self._mirror(task.client)) for _ in range(count)]
-            lifetime_s = None if task.stopping() else task.rng.uniform(0.1, 1.0)
+            lifetime_s = None if task.should_stop() else task.rng.uniform(0.1, 1.0)
             ended, _ = await asyncio.wait(mirrors, timeout=lifetime_s, return_when=asyncio.FIRST_COMPLETED)
             for mirror in mirrors:
                 mirror.cancel()
@@ -156,8 +156,8 @@ class Mirroring:
             with suppress(UnknownTopic):
                 await client.admin.delete_topic(COPY)
 
-        await until_done(promote_and_read)
-        await until_done(delete)
+        await retry_until_done(promote_and_read)
+        await retry_until_done(delete)
 
     async def promote(self, task: Task) -> None:
         """Fail over to the mirrored copy once it has caught up, while the mirror is still running, and use the copy.
@@ -179,11 +179,11 @@ class Mirroring:
         while not await is_complete():  # noqa: ASYNC110  virtual time
             await asyncio.sleep(INTERVAL_S)
         self._source = await _read(client, TOPIC)
-        await until_done(lambda: destination.promote(COPY))
+        await retry_until_done(lambda: destination.promote(COPY))
         await self._expect_same_positions(client)
         self._promoted.append(await _read(client, COPY))
-        await until_done(lambda: client.queues.set_group(COPY, LATE_GROUP))
-        await until_done(lambda: self._drain_late_group(client))
+        await retry_until_done(lambda: client.queues.set_group(COPY, LATE_GROUP))
+        await retry_until_done(lambda: self._drain_late_group(client))
 
     async def _expect_same_positions(self, client: Client) -> None:
         for group in self._context.queue_groups():
@@ -245,11 +245,11 @@ class Mirroring:
                 raise Violated(f"P9 mirror: a consumer of the copy did not receive the record {place}")
 
 
-def _place(record: Stored) -> Place:
+def _place(record: StoredMessage) -> Place:
     return record.message.partition, record.message.offset, record.message.id
 
 
-def _content(record: Stored) -> tuple[object, ...]:
+def _content(record: StoredMessage) -> tuple[object, ...]:
     return record.key, record.value, record.deliver_at_ms
 
 

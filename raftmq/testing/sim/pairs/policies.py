@@ -17,7 +17,7 @@ from raftmq.errors import NotFound
 from raftmq.testing.sim.pairs.feature_catalog import DEPTH_RECORDS
 from raftmq.testing.sim.pairs.feature_selection import TOPIC
 from raftmq.testing.sim.pairs.shared_state import Context
-from raftmq.testing.sim.workloads.workload import Task, until_done
+from raftmq.testing.sim.workloads.workload import Task, retry_until_done
 
 CHANGES = 4
 _DELIVERY_LIMIT = 5_000
@@ -25,7 +25,7 @@ _DELIVERY_LIMIT = 5_000
 
 async def set_first(context: Context, task: Task) -> None:
     """Set the policy with the lowest priority. It exists before the topic, and is never deleted."""
-    await until_done(partial(_set, context, task, 0, _DELIVERY_LIMIT))
+    await retry_until_done(partial(_set, context, task, 0, _DELIVERY_LIMIT))
 
 
 async def change(context: Context, task: Task) -> None:
@@ -33,9 +33,9 @@ async def change(context: Context, task: Task) -> None:
     for _ in range(CHANGES):
         priority = task.rng.randint(1, 2)
         if task.rng.random() < 0.3:
-            await until_done(partial(_delete, context, task, priority))
+            await retry_until_done(partial(_delete, context, task, priority))
         else:
-            await until_done(partial(_set, context, task, priority, _DELIVERY_LIMIT + task.rng.randint(1, 1_000)))
+            await retry_until_done(partial(_set, context, task, priority, _DELIVERY_LIMIT + task.rng.randint(1, 1_000)))
         await asyncio.sleep(task.rng.uniform(0, 0.1))
 
 
@@ -51,7 +51,7 @@ async def _delete(context: Context, task: Task, priority: int) -> None:
         await task.client.policies.delete(f"rank-{priority}", timeout_ms=5 * context.timeout_ms)
 
 
-async def unapplied(context: Context) -> str:
+async def describe_unapplied_policies(context: Context) -> str:
     """Check that partitions apply the highest-priority policy, and that policies leave the settings configured on each
     work queue unchanged. Return a description of the first problem, or "".
     """
@@ -63,7 +63,7 @@ async def unapplied(context: Context) -> str:
         if group.own_settings != own_settings[group.name]:
             return f"a policy has changed the own settings of queue group {group.name}"
         for partition in topic.partitions:
-            for node in context.cluster.serving(partition.group):
+            for node in context.cluster.serving_leaders(partition.group):
                 machine = node.core.replicas.groups[partition.group].machine
                 assert isinstance(machine, PartitionMachine)
                 queue = machine.queues.groups.get(QueueId(group.id))

@@ -43,10 +43,10 @@ class Writer:
     async def produce(self) -> None:
         """Send small batches until the task is stopped."""
         task = self._task
-        while not task.stopping():
+        while not task.should_stop():
             with self._context.tolerating_errors():
                 async with self.producer() as producer:
-                    while not task.stopping():
+                    while not task.should_stop():
                         await asyncio.wait([await self.send(producer, write) for write in self._draw_batch()])
                         await self._pause()
             await self._pause()
@@ -59,7 +59,7 @@ class Writer:
             writes = [self._draw(number) for _ in range(rng.randint(2, BATCH_RECORDS_MAX))]
             await asyncio.wait([await self.send(transaction, write) for write in writes])
 
-        while not self._task.stopping():
+        while not self._task.should_stop():
             await self.transaction(body, commits=rng.random() < 0.7)
             await self._pause()
 
@@ -97,15 +97,15 @@ class Writer:
         at_ms = self._context.wall_ms() + rng.choice((50, 300, 1_000)) if is_scheduled else 0
         enqueue = sender.enqueue if isinstance(sender, Producer) else partial(sender.send, TOPIC)
         call = enqueue(write.value, write.key, partition, write.headers, deliver_at_ms=at_ms)
-        return await track_send(call, partial(self._succeeded, write), partial(self._failed, write))
+        return await track_send(call, partial(self._record_success, write), partial(self._record_failure, write))
 
-    def _succeeded(self, write: Write, receipt: RecordReceipt) -> None:
-        write.succeeded(self._context.now())
+    def _record_success(self, write: Write, receipt: RecordReceipt) -> None:
+        write.note_success(self._context.now())
         write.receipt = Position(receipt.batch.topic_id, receipt.partition, receipt.offset)
 
-    def _failed(self, write: Write, error: BaseException) -> None:
+    def _record_failure(self, write: Write, error: BaseException) -> None:
         if isinstance(error, RaftmqError):
-            write.failed(self._context.now(), error)
+            write.note_failure(self._context.now(), error)
         elif not isinstance(error, asyncio.CancelledError):
             raise error
 
@@ -123,11 +123,11 @@ class Writer:
                 await body(transaction, number)
                 if not commits:
                     raise Abort
-            request.succeeded(context.now())
+            request.note_success(context.now())
         except Abort:
             request.outcome = Outcome.FAIL
         except RaftmqError as error:
-            request.failed(context.now(), error)
+            request.note_failure(context.now(), error)
             self._generation += isinstance(error, FencedProducer)
         return has_begun
 

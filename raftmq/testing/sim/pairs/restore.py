@@ -36,7 +36,9 @@ def restored_cluster(original: SimCluster, directory: Path, nodes: int, pause_ms
     cluster.skip(pause_ms * 1000)
     backup = open_backup(directory)
     for loss in backup.manifest.lost:  # The backup has reported them, so restoring it gives them up.
-        cluster.checker.histories.of(GroupId(loss.group)).given_up.append(range(loss.first_offset, loss.next_offset))
+        cluster.checker.histories.for_group(GroupId(loss.group)).given_up.append(
+            range(loss.first_offset, loss.next_offset)
+        )
     # The random id of a backup determines the ids of the new disks, and a seed must always give the same run.
     backup = replace(backup, manifest=replace(backup.manifest, backup_id=f"{old.seed:032x}"))
     began = datetime.fromtimestamp((WALL_START_MS + cluster.agenda.now // 1000 + pause_ms) // 1000, UTC)
@@ -47,8 +49,8 @@ def restored_cluster(original: SimCluster, directory: Path, nodes: int, pause_ms
         for row in store.replicas():
             lost = [entry.index for entry in store.scan_headers(row.generation, row.raft_start) if entry.is_placeholder]
             last_lost = max(lost, default=LogIndex(row.raft_start - 1))
-            before = original.checker.histories.of(row.group)
-            history = cluster.checker.histories.of(row.group)
+            before = original.checker.histories.for_group(row.group)
+            history = cluster.checker.histories.for_group(row.group)
             history.note(last_lost, before.entry)
             history.given_up += before.given_up
         store.close()

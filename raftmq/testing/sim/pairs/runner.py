@@ -28,13 +28,13 @@ from raftmq.testing.sim.pairs.committed_logs import TopicLogs, topic_logs
 from raftmq.testing.sim.pairs.consumers import Member, TokenWorker, message_of, work_in_transactions
 from raftmq.testing.sim.pairs.feature_selection import CONSUMER_GROUP_NAME, TOPIC, PairPlan
 from raftmq.testing.sim.pairs.invariants import Checks, FinalRead
-from raftmq.testing.sim.pairs.mirror import Mirroring
+from raftmq.testing.sim.pairs.mirror import MirrorRun
 from raftmq.testing.sim.pairs.producers import Writer
 from raftmq.testing.sim.pairs.restore import restored_cluster
 from raftmq.testing.sim.pairs.share_consumer import ShareConsumer
 from raftmq.testing.sim.pairs.shared_state import Context
 from raftmq.testing.sim.pairs.stream_consumer import StreamConsumer
-from raftmq.testing.sim.workloads.workload import Task, until_done
+from raftmq.testing.sim.workloads.workload import Task, retry_until_done
 from raftmq.testing.sim.world.cluster import SimCluster
 from raftmq.testing.sim.world.process import Process
 
@@ -57,7 +57,7 @@ class PairRun:
         self._context = context
         self._cluster = context.cluster
         self._operator = Operator(context)
-        self._mirroring = Mirroring(context)
+        self._mirroring = MirrorRun(context)
         self._stream = StreamConsumer(context)
         self._tasks: list[tuple[Process, Task]] = []
         self._operating: list[asyncio.Task[None]] = []
@@ -111,11 +111,11 @@ class PairRun:
         task = Task(name, client, cluster.checker.oracle, Random(f"pairs {name} {cluster.plan.seed}"))
         self._tasks.append((process, task))
 
-        async def connected() -> T:
-            await until_done(client.__aenter__)
+        async def connect_and_work() -> T:
+            await retry_until_done(client.__aenter__)
             return await work(task)
 
-        return cluster.spawn(process, connected())
+        return cluster.spawn(process, connect_and_work())
 
     def _finish(self, name: str, work: Work[T]) -> T:
         """Run `work` to its end, and return its result."""
@@ -176,7 +176,7 @@ class PairRun:
             self._finish("promotion", self._mirroring.promote)
         for process, _ in self._tasks:
             process.kill()
-        cluster.checker.full()
+        cluster.checker.check_all_replicas()
         *_, live = logs = topic_logs(cluster.checker.histories)
         deleted = [other for other in original or logs if other.topic.topic_id != live.topic.topic_id]
         Checks(self._context, live, deleted, read).run()
@@ -198,17 +198,17 @@ class PairRun:
         client = task.client
         writer = Writer(self._context, task)
         if feature_catalog.DEPTH_LIMIT in context.features and feature_catalog.TRANSACTIONS in context.features:
-            await self._until(partial(self._backlog, client))
+            await self._poll_until(partial(self._backlog, client))
             await writer.abort_into(0, feature_catalog.DEPTH_RECORDS - 1)
         for partition in range(len(self._partitions())):
             self._waiting_for = f"partition {partition} accepts no record"
             await writer.write_until_accepted(partition, b"last %d" % partition)
             if context.compacts:
                 await writer.write_until_accepted(partition, b"last %d" % partition, is_tombstone=True)
-        await self._until(partial(self._backlog, client))
-        await self._until(partial(self._unremoved, client))
+        await self._poll_until(partial(self._backlog, client))
+        await self._poll_until(partial(self._describe_unremoved, client))
         if feature_catalog.POLICIES in context.features:
-            await self._until(partial(policies.unapplied, context))
+            await self._poll_until(partial(policies.describe_unapplied_policies, context))
         self._waiting_for = "the topic cannot be read"
         if context.compacts:
             await asyncio.sleep(1.0)  # tombstones expire
@@ -217,7 +217,7 @@ class PairRun:
     def _partitions(self) -> Sequence[PartitionRecord]:
         return self._cluster.checker.histories.metadata().topics[TOPIC].partitions
 
-    async def _until(self, complaint: Callable[[], Awaitable[str]]) -> None:
+    async def _poll_until(self, complaint: Callable[[], Awaitable[str]]) -> None:
         """Poll until `complaint` returns an empty string."""
         while True:
             with self._context.tolerating_errors():
@@ -226,9 +226,9 @@ class PairRun:
                     return
             await asyncio.sleep(POLL_S)
 
-    async def _given_up(self, client: Client, group: str, partition: int) -> int:
+    async def _count_abandoned(self, client: Client, group: str, partition: int) -> int:
         """Return the number of a queue's dead letters whose records the operator has given up. They stay parked."""
-        history = self._cluster.checker.histories.of(self._partitions()[partition].group)
+        history = self._cluster.checker.histories.for_group(self._partitions()[partition].group)
         if not history.given_up:
             return 0
         parked, _ = await client.queues.peek(TOPIC, group, partition)
@@ -238,7 +238,7 @@ class PairRun:
         """Describe the backlog that is left in a queue or consumer group, or a transaction that is still open."""
         context = self._context
         for partition in self._partitions():
-            for node in self._cluster.serving(partition.group):
+            for node in self._cluster.serving_leaders(partition.group):
                 machine = node.core.replicas.groups[partition.group].machine
                 if isinstance(machine, PartitionMachine) and machine.last_stable_offset < machine.next_offset:
                     return (
@@ -246,7 +246,7 @@ class PairRun:
                     )
         for group in context.queue_groups():
             for counts in (await client.queues.describe_group(TOPIC, group))[1]:
-                if counts.backlog and counts.backlog > await self._given_up(client, group, counts.partition):
+                if counts.backlog and counts.backlog > await self._count_abandoned(client, group, counts.partition):
                     return f"queue group {group} does not finish: {counts}"
         if feature_catalog.CONSUMER_GROUP in context.features:
             committed = await client.groups.committed(CONSUMER_GROUP_NAME)
@@ -256,7 +256,7 @@ class PairRun:
                     return f"the consumer group does not get to {message}"
         return self._stream.backlog(await self._read(client)) if feature_catalog.STREAM in context.features else ""
 
-    async def _unremoved(self, client: Client) -> str:
+    async def _describe_unremoved(self, client: Client) -> str:
         """Describe records that should be removed by now, and can still be read."""
         read = await self._read(client)
         if self._context.compacts:
@@ -306,7 +306,7 @@ class PairRun:
         except AssertionError as error:
             raise type(error)(f"{error} (in the restored cluster)") from error
         finally:
-            self._cluster.trace.fold(cluster.digest().encode())
+            self._cluster.trace.add_to_hash(cluster.digest().encode())
             cluster.close()
 
     def _count_evidence(self, logs: Sequence[TopicLogs]) -> None:

@@ -67,7 +67,7 @@ class ShareConsumer:
             messages = list(_messages(response))
             epoch = epoch + 1
             context.journal.deliveries += [Delivery(self._group, message, asked, context.now()) for message in messages]
-            if not messages or (not self._task.stopping() and rng.random() < 0.1):
+            if not messages or (not self._task.should_stop() and rng.random() < 0.1):
                 return
             for message in messages:
                 await self._acknowledge(message, topic.topic_id, epoch)
@@ -75,7 +75,7 @@ class ShareConsumer:
 
     async def _acknowledge(self, message: Message, topic_id: object, epoch: int) -> None:
         context = self._context
-        accepts = self._task.stopping() or self._task.rng.random() < 0.8
+        accepts = self._task.should_stop() or self._task.rng.random() < 0.8
         completion = Completion(invoked=context.now(), group=self._group, message=message)
         if accepts:
             context.journal.completions.append(completion)
@@ -85,7 +85,7 @@ class ShareConsumer:
         topics = [{"topic_id": topic_id, "partitions": partitions}]
         response = await self._call(ApiKey.SHARE_ACKNOWLEDGE, share_session_epoch=epoch, topics=topics)
         if accepts and not (response.error_code or response.responses[0].partitions[0].error_code):
-            completion.succeeded(context.now())
+            completion.note_success(context.now())
             context.counts["records accepted by a share consumer"] += 1
 
     async def _call(self, key: ApiKey, **fields: Any) -> Any:

@@ -24,7 +24,7 @@ def schedule_faults(store: SimObjectStore, agenda: Agenda, rng: Random, micros: 
 
     store.timeout_s, usual_s = TIMEOUT_S, store.latency_s
     for _ in range(rng.randint(1, 4)):
-        flaky = StoreFaults.all_at(rng.choice((0.0, 0.02, 0.1)))
+        flaky = StoreFaults.with_rate(rng.choice((0.0, 0.02, 0.1)))
         broken = rng.choice((StoreFaults(is_down=True), StoreFaults(denies_access=True), StoreFaults(hangs=1.0)))
         faults, latency_s = broken if rng.random() < 0.25 else flaky, rng.choice((usual_s, usual_s, 0.05))
         agenda.after(rng.randrange(micros), partial(change, faults, latency_s))

@@ -15,7 +15,16 @@ from typing import ClassVar, Generic, TypeVar
 
 from raftmq.errors import RaftmqError
 from raftmq.testing.load.connections.amqp import AmqpConnection
-from raftmq.testing.load.connections.base import NUMBER_BYTES, Address, Closed, Connection, Queue, Rejected, Tally, User
+from raftmq.testing.load.connections.base import (
+    NUMBER_BYTES,
+    Address,
+    Closed,
+    LoadConnection,
+    Queue,
+    Rejected,
+    Tally,
+    User,
+)
 from raftmq.testing.load.connections.kafka import KafkaConnection
 from raftmq.testing.load.connections.sqs import SqsConnection
 from raftmq.testing.sim.world.client import sim_client
@@ -26,7 +35,7 @@ from raftmq.testing.sim.world.sockets import connect
 PAUSE_S = (0.5, 1.5)
 RETRY_S = 0.3
 
-ConnectionT = TypeVar("ConnectionT", bound=Connection)
+ConnectionT = TypeVar("ConnectionT", bound=LoadConnection)
 QueueConnectionT = TypeVar("QueueConnectionT", AmqpConnection, SqsConnection)
 
 

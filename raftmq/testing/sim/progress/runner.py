@@ -63,7 +63,7 @@ class ProgressRun:
 
     def freeze_random_graph(self) -> None:
         cluster = self._cluster
-        replicas = [replica for core in cluster.assemblies for replica in core.replicas.groups.values()]
+        replicas = [replica for core in cluster.node_cores for replica in core.replicas.groups.values()]
         groups = [[voter.node for voter in replica.voters()] for replica in replicas]
         self.freeze(draw_cuts(self._rng, list(cluster.nodes), groups), self._rng.choice(list(Cut)))
 

@@ -39,9 +39,9 @@ class Overload:
             if node.process is not None:
                 node.process.turn_micros = self._turn_micros
         for part in range(1, PARTS):
-            self._cluster.agenda.after(length * part // PARTS, self._look, part)
+            self._cluster.agenda.after(length * part // PARTS, self._check_leaders, part)
 
-    def _look(self, part: int) -> None:
+    def _check_leaders(self, part: int) -> None:
         terms = self._newest_terms()
         before = self._terms
         replaced = [group for group, term in terms.items() if term > before.get(group, term) + 1]
@@ -56,7 +56,7 @@ class Overload:
 
     def _newest_terms(self) -> dict[GroupId, Term]:
         terms: dict[GroupId, Term] = {}
-        for node_core in self._cluster.assemblies:
+        for node_core in self._cluster.node_cores:
             for group_id, group in node_core.replicas.groups.items():
                 terms[group_id] = max(group.node.term, terms.get(group_id, Term(0)))
         return terms

@@ -78,7 +78,7 @@ def draw_retention(rng: Random, election_ms: int) -> RetentionPlan:
     )
 
 
-class History:
+class CommittedLog:
     """All committed entries of one Raft group, from the first one on."""
 
     def __init__(self) -> None:
@@ -143,25 +143,25 @@ class History:
         )
         return entry
 
-    def holding(self, offset: Offset) -> LogEntry:
+    def entry_containing(self, offset: Offset) -> LogEntry:
         """Return the entry that holds the record at `offset`, which must be committed."""
         return self._entries[bisect_right(self._entries, offset, key=lambda entry: entry.next_offset)]
 
 
 class Histories:
     def __init__(self) -> None:
-        self._histories: dict[GroupId, History] = {}
+        self._histories: dict[GroupId, CommittedLog] = {}
         self._image = MetadataImage()
         self.deleted_below: dict[GroupId, Offset] = {}
         """The offset up to which operators asked to delete records, by group."""
 
-    def of(self, group: GroupId) -> History:
-        return self._histories.setdefault(group, History())
+    def for_group(self, group: GroupId) -> CommittedLog:
+        return self._histories.setdefault(group, CommittedLog())
 
-    def of_partition(self, topic: str, number: int) -> History | None:
+    def of_partition(self, topic: str, number: int) -> CommittedLog | None:
         """Return the history of a partition, or None if its topic no longer exists."""
         topic_record = self.metadata().topics.get(topic)
-        return None if topic_record is None else self.of(topic_record.partitions[number].group)
+        return None if topic_record is None else self.for_group(topic_record.partitions[number].group)
 
     def ends(self) -> Iterator[bytes]:
         """Yield a hash of each Raft group's committed entries."""
@@ -179,18 +179,18 @@ class Histories:
 
     def images(self, after: MetadataImage | None = None) -> Iterator[MetadataImage]:
         """Yield the metadata after each committed entry of the controller, from the start or following `after`."""
-        history = self.of(CONTROLLER_GROUP)
+        history = self.for_group(CONTROLLER_GROUP)
         image = MetadataImage() if after is None else after
         for index in range(image.version + 1, len(history.chains)):
             entry = history.entry(LogIndex(index))
             if entry.kind is EntryKind.COMMAND:
                 for event in events.decode(entry.inline, entry.version):
                     image = image.replay(event)
-            image = image.at(entry.index)
+            image = image.with_version(entry.index)
             yield image
 
 
-def left_out(entries: Iterable[LogEntry]) -> set[LogIndex]:
+def hidden_entries(entries: Iterable[LogEntry]) -> set[LogIndex]:
     """Return the entries of a whole log that readers do not see: transaction markers, and aborted or open
     transactions."""
     indexes: set[LogIndex] = set()
@@ -208,9 +208,9 @@ def left_out(entries: Iterable[LogEntry]) -> set[LogIndex]:
     return indexes.union(*open_.values())
 
 
-def stored(entries: Sequence[LogEntry]) -> Iterator[tuple[int, types_pb2.Record, Term]]:
+def visible_records(entries: Sequence[LogEntry]) -> Iterator[tuple[int, types_pb2.Record, Term]]:
     """Yield the records of a whole log that readers see, each with its offset and leader epoch."""
-    hidden = left_out(entries)
+    hidden = hidden_entries(entries)
     for entry in entries:
         if entry.kind is EntryKind.DATA and entry.index not in hidden:
             header = types_pb2.BatchHeader.FromString(entry.inline)
@@ -221,7 +221,7 @@ def stored(entries: Sequence[LogEntry]) -> Iterator[tuple[int, types_pb2.Record,
 
 def records(entries: Sequence[LogEntry]) -> list[tuple[int, bytes, int]]:
     """Return the (offset, value, leader epoch) of each record that readers see."""
-    return [(offset, record.value, term) for offset, record, term in stored(entries)]
+    return [(offset, record.value, term) for offset, record, term in visible_records(entries)]
 
 
 # -- depth -------------------------------------------------------------------------------------------------------------
@@ -284,7 +284,7 @@ def draw_group_limit(rng: Random, settings: QueueSettings) -> QueueSettings:
     )
 
 
-def too_deep(plan: DepthPlan, entries: Sequence[LogEntry]) -> str:
+def describe_depth_violation(plan: DepthPlan, entries: Sequence[LogEntry]) -> str:
     """Describe where a partition's log exceeded its backlog limit, or return an empty string if it never did.
 
     A leader uses the state that it had applied when it accepted a batch, and a seek or a redrive can lower a group's

@@ -204,7 +204,7 @@ def draw(seed: int) -> Plan:
     grows = operators.random() < 0.4
     if has_operators:
         nodes = max(nodes, 3 if grows else 4)
-    conditions = _weather(rng)
+    conditions = _draw_network_conditions(rng)
     heartbeat = rng.choice((20, 50, 100) if conditions.latency[1] < 20_000 else (50, 100))
     election = heartbeat * rng.choice((10, 10, 10, 15))
     partitions = (1, 2, 3) if is_long else (1, 1, 2)
@@ -226,7 +226,7 @@ def draw(seed: int) -> Plan:
         consumers=rng.randint(1, 2),
         churn=rng.random() < (0.4 if is_long else 0.2),
     )
-    plan.thin = [_thin(rng, topics, election) for _ in range(rng.randint(0, 2 if is_long else 1))]
+    plan.thin = [_draw_stub_client(rng, topics, election) for _ in range(rng.randint(0, 2 if is_long else 1))]
     plan.min_in_sync = rng.choice((0, 0, 0, plan.replication_factor))
     plan.producers = [_producer(rng, topics, election) for _ in range(rng.randint(1, 3 if is_long else 2))]
     plan.clock_rates = tuple(rng.randint(900, 1100) for _ in range(nodes)) if rng.random() < 0.5 else (1000,) * nodes
@@ -241,7 +241,7 @@ def draw(seed: int) -> Plan:
     if plan.retention.forgets:
         plan.steps += _absences(rng, plan)
     if nodes >= 3 and rng.random() < 0.07:
-        _outlive(rng, plan)
+        _add_long_outage(rng, plan)
     _add_rare_faults(plan, election)
     plan.segments = draw_segments(Random(f"segments {seed}"))
     plan.group = draw_group(Random(f"group {seed}"), plan)
@@ -282,7 +282,7 @@ def draw_progress(seed: int) -> Plan:
         replication_factor=rng.choice((3, nodes)),
         heartbeat_ms=100,
         election_ms=1000,
-        conditions=NetworkConditions(latency=_weather(rng).latency),
+        conditions=NetworkConditions(latency=_draw_network_conditions(rng).latency),
         consumers=1,
         front_ends=True,
         relays=True,
@@ -304,10 +304,10 @@ def _add_senders(plan: Plan, election: int, most: int) -> None:
     """Add clients with message ids and exchange publishers, each from a separate random stream."""
     rng = Random(f"ids {plan.seed}")
     if rng.random() < 0.25:
-        plan.named = [_thin(rng, plan.topics, election) for _ in range(rng.randint(1, most))]
+        plan.named = [_draw_stub_client(rng, plan.topics, election) for _ in range(rng.randint(1, most))]
     rng = Random(f"exchanges {plan.seed}")
     if rng.random() < 0.2:
-        plan.published = [_thin(rng, plan.topics, election) for _ in range(rng.randint(1, most))]
+        plan.published = [_draw_stub_client(rng, plan.topics, election) for _ in range(rng.randint(1, most))]
 
 
 def _add_transactions_and_keys(plan: Plan) -> None:
@@ -403,7 +403,7 @@ def _share_topic(rng: Random, plan: Plan) -> None:
 
 def _add_queue_features(rng: Random, plan: Plan) -> None:
     """Choose optional queue features with a separate random number generator, so the rest of the plan is unchanged."""
-    plan.queues = queue_workload.draw_faces(rng, plan.queues)
+    plan.queues = queue_workload.draw_optional_features(rng, plan.queues)
     if any(queue.settings.dead_letter_topic for queue in plan.queues):
         plan.topics[LETTERS] = rng.choice((1, 1, 2))
     plan.depth = draw_depth(rng, plan.queues[0].topic)
@@ -437,12 +437,12 @@ def _delay_workers(rng: Random, plan: Plan) -> None:
     if rng.random() >= 0.25:
         return
     schedules = all(step.kind != "wall_jump" for step in plan.steps)
-    plan.queues = queue_workload.leave_alone(rng, plan.queues, plan.safety // 1000, schedules=schedules)
+    plan.queues = queue_workload.delay_worker_start(rng, plan.queues, plan.safety // 1000, schedules=schedules)
     if all(queue.settings.retention == "log" for queue in plan.queues):
         plan.retention = replace(plan.retention, size_bytes=rng.choice((1, 500)), trim_ms=plan.election_ms // 5)
 
 
-def _outlive(rng: Random, plan: Plan) -> None:
+def _add_long_outage(rng: Random, plan: Plan) -> None:
     """Change the plan so that a node is down for longer than the retention and needs a snapshot, and the leader is
     deposed during that snapshot transfer."""
     election = plan.election_ms * 1000
@@ -495,7 +495,7 @@ def _coordinator_faults(rng: Random, plan: Plan) -> list[Step]:
     return steps
 
 
-def _weather(rng: Random) -> NetworkConditions:
+def _draw_network_conditions(rng: Random) -> NetworkConditions:
     latency = rng.choice(((100, 1_500), (50, 300), (500, 20_000), (2_000, 8_000)))
     conditions = NetworkConditions(latency=latency, call_loss=rng.choice((0.0, 0.0, 0.02, 0.1)))
     if rng.random() < 0.25:
@@ -523,7 +523,7 @@ def _producer(rng: Random, topics: dict[str, int], election_ms: int) -> Producer
     )
 
 
-def _thin(rng: Random, topics: dict[str, int], election_ms: int) -> StubClientPlan:
+def _draw_stub_client(rng: Random, topics: dict[str, int], election_ms: int) -> StubClientPlan:
     topic = rng.choice(sorted(topics))
     return StubClientPlan(
         topic=topic,

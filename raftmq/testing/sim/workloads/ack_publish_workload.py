@@ -22,7 +22,7 @@ from raftmq.errors import RaftmqError
 from raftmq.node.broker.queues.receive import unpack_token
 from raftmq.testing.clients.outcomes import outcome_of
 from raftmq.testing.history.history import Outcome, Queue, Settlement
-from raftmq.testing.sim.models.client_history import Answer, Partition, PublishedResults, Send, named
+from raftmq.testing.sim.models.client_history import Answer, Partition, PublishedResults, Send, partition_name
 
 if TYPE_CHECKING:
     from raftmq.testing.sim.workloads.workload import Task
@@ -83,7 +83,7 @@ class ResultPublisher:
         works = 0 if is_result(message.value) else self._plan.works
         return b"work %d" % (message.offset // works) if works else b""
 
-    async def one(self, worker: QueueWorker, message: QueueMessage) -> bool:
+    async def ack_one(self, worker: QueueWorker, message: QueueMessage) -> bool:
         """Acknowledge one message and publish its result.
 
         Returns False if nothing happened and the message is still held. An earlier request for the message is retried,
@@ -96,7 +96,7 @@ class ResultPublisher:
             else previous_attempt
         )
         done = await self._ask(worker, attempt)
-        if self._task.rng.random() < (0.02 if self._task.stopping() else 0.35):
+        if self._task.rng.random() < (0.02 if self._task.should_stop() else 0.35):
             self._task.oracle.counts["publications repeated"] += 1
             attempt = self._new_attempt(message) if self._task.rng.random() < 0.3 else attempt
             return await self._ask(worker, attempt) or done
@@ -106,7 +106,7 @@ class ResultPublisher:
         made = self._made[message.token] = self._make([message])
         return made
 
-    async def several(self, worker: QueueWorker, messages: Sequence[QueueMessage]) -> bool:
+    async def ack_several(self, worker: QueueWorker, messages: Sequence[QueueMessage]) -> bool:
         """Acknowledge several messages and publish their results atomically. Sometimes a concurrent call does the same
         for the first message alone.
 
@@ -115,7 +115,7 @@ class ResultPublisher:
         task = self._task
         attempt = self._make(messages)
         task.oracle.counts["publications of several messages"] += 1
-        if task.rng.random() < (0.05 if task.stopping() else 0.5):
+        if task.rng.random() < (0.05 if task.should_stop() else 0.5):
             task.oracle.counts["publications that overlap"] += 1
             both = [attempt, self._new_attempt(messages[0])]
             task.rng.shuffle(both)
@@ -132,7 +132,7 @@ class ResultPublisher:
         for _ in range(rng.choice((1, 1, 1, 2))):
             self._number += 1
             values.append(RESULT + f"{task.name}:{self._number}".encode())
-        sends = [task.oracle.sending(value, partition, acks) for value in values]
+        sends = [task.oracle.begin_send(value, partition, acks) for value in values]
         for send in sends:
             send.answer = Answer.UNKNOWN  # this stays the outcome if the worker dies
         keys = [self.key(message) for message in messages] if self._plan.works else []
@@ -157,11 +157,11 @@ class ResultPublisher:
             )
         except RaftmqError as error:
             attempt.in_doubt = doubtful or outcome_of(error) is Outcome.INFO
-            return self._refused(attempt, settlements, error)
+            return self._record_refusal(attempt, settlements, error)
         attempt.in_doubt = doubtful and answer.receipt is None
         if answer.receipt is None:
             return self._handle_duplicate(attempt, settlements, answer.already_processed)
-        self._published(attempt, answer.receipt)
+        self._record_published(attempt, answer.receipt)
         self._end(settlements, Outcome.OK)
         return True
 
@@ -170,7 +170,7 @@ class ResultPublisher:
             settlement.returned = self._now()
             settlement.outcome = outcome
 
-    def _published(self, attempt: _Attempt, receipt: BatchReceipt) -> None:
+    def _record_published(self, attempt: _Attempt, receipt: BatchReceipt) -> None:
         oracle = self._task.oracle
         assert receipt.count == len(attempt.sends), f"{attempt.records}: {receipt}"
         for position, send in enumerate(attempt.sends):
@@ -180,11 +180,11 @@ class ResultPublisher:
                     f"{send}, then {record_receipt}"
                 )
             else:
-                oracle.sent(send, record_receipt)
+                oracle.note_send_succeeded(send, record_receipt)
         oracle.counts["publications told"] += 1
         oracle.counts["publications told as duplicates"] += receipt.duplicate
 
-    def _refused(self, attempt: _Attempt, settlements: Sequence[Settlement], error: RaftmqError) -> bool:
+    def _record_refusal(self, attempt: _Attempt, settlements: Sequence[Settlement], error: RaftmqError) -> bool:
         oracle = self._task.oracle
         surely_not = outcome_of(error) is Outcome.FAIL
         oracle.counts[f"publication {error.reason}" + ("" if surely_not else " or not")] += 1
@@ -192,7 +192,7 @@ class ResultPublisher:
         if not (surely_not and attempt.in_doubt):  # otherwise an earlier call may have been applied
             for send in attempt.sends:
                 if send.answer is not Answer.OK:
-                    oracle.unsent(send, error)
+                    oracle.note_send_failed(send, error)
         self._end(settlements, outcome_of(error))
         return not surely_not
 
@@ -218,7 +218,7 @@ def settlement(message: QueueMessage, kind: str, now: int, results: tuple[bytes,
     extend its lease."""
     partition = Partition(message.topic, message.partition)
     lease = unpack_token(message.token).lease
-    return Settlement(kind, named(partition), message.offset, lease, now, results=results)
+    return Settlement(kind, partition_name(partition), message.offset, lease, now, results=results)
 
 
 def is_result(value: bytes | None) -> bool:

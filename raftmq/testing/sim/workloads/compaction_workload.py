@@ -17,8 +17,8 @@ from raftmq.common.frozen_dataclass import frozen
 from raftmq.errors import DataLoss, NotFound, RaftmqError
 from raftmq.node.wiring import NodeCore
 from raftmq.testing.clients.producer import Abort
-from raftmq.testing.sim.models.client_history import Keyed, KeyedRead
-from raftmq.testing.sim.workloads.workload import Task, until_done
+from raftmq.testing.sim.models.client_history import KeyedRead, KeyedRecord
+from raftmq.testing.sim.workloads.workload import Task, retry_until_done
 from raftmq.testing.sim.world.client import SimChannel
 from raftmq.v1 import broker_pb2
 
@@ -84,8 +84,8 @@ class CompactionWorkload:
         plan = self._cluster.plan
 
         async def create() -> None:
-            await until_done(client.__aenter__)
-            await until_done(
+            await retry_until_done(client.__aenter__)
+            await retry_until_done(
                 lambda: client.admin.create_topic(
                     PRICES,
                     partitions=1,
@@ -104,7 +104,7 @@ class CompactionWorkload:
 
     async def write(self, task: Task) -> None:
         """Write updates and tombstones to the compacted topic until the run is over."""
-        while not task.stopping():
+        while not task.should_stop():
             with suppress(RaftmqError):
                 await (self._transact(task) if self._plan.in_transactions else self._send(task))
             await self._rest(task)
@@ -112,10 +112,10 @@ class CompactionWorkload:
     async def _send(self, task: Task) -> None:
         within_ms = 3 * self._cluster.plan.election_ms
         async with task.client.producer(PRICES, delivery_timeout_ms=within_ms, request_timeout_ms=within_ms) as sender:
-            while not task.stopping():
+            while not task.should_stop():
                 records = self._records(task.rng)
                 receipts = await asyncio.gather(*[await sender.enqueue(value, key) for key, value in records])
-                self._acknowledged(records, [receipt.offset for receipt in receipts])
+                self._record_acknowledged(records, [receipt.offset for receipt in receipts])
                 await self._rest(task)
 
     async def _transact(self, task: Task) -> None:
@@ -126,7 +126,7 @@ class CompactionWorkload:
                 if task.rng.random() < 0.3:
                     await self._rest(task)
                     raise Abort
-            self._acknowledged(records, [receipt.offset for receipt in receipts])
+            self._record_acknowledged(records, [receipt.offset for receipt in receipts])
 
     def _records(self, rng: Random) -> list[tuple[bytes, bytes | None]]:
         records: list[tuple[bytes, bytes | None]] = []
@@ -136,10 +136,12 @@ class CompactionWorkload:
             records.append((b"key %d" % rng.randrange(self._plan.keys), value))
         return records
 
-    def _acknowledged(self, records: Sequence[tuple[bytes, bytes | None]], offsets: Sequence[int | None]) -> None:
+    def _record_acknowledged(
+        self, records: Sequence[tuple[bytes, bytes | None]], offsets: Sequence[int | None]
+    ) -> None:
         for record, offset in zip(records, offsets, strict=True):
             if offset is not None:
-                self._oracle.keyed.append(Keyed(offset, *record))
+                self._oracle.keyed.append(KeyedRecord(offset, *record))
 
     async def _rest(self, task: Task) -> None:
         await task.rest(task.rng.expovariate(1.0) * self._plan.pause_ms / 1000)
@@ -151,7 +153,7 @@ class CompactionWorkload:
         channels = self._cluster.channels()
         rng = task.rng
         at = 0
-        while not task.stopping():
+        while not task.should_stop():
             try:
                 answer = await self._fetch(rng.choice(channels), at, rng.choice((1, 100, 0)))
                 at = 0 if rng.random() < 0.3 else answer.next_offset
@@ -165,7 +167,7 @@ class CompactionWorkload:
             topic=PRICES, partition=0, offset=at, max_bytes=max_bytes, any_replica=True, plain_records=True
         )
         answer: broker_pb2.FetchResponse = await channel.call(rpc_methods.FETCH, request, timeout_ms=2_000)
-        records = tuple(Keyed.of(stored.offset, stored.record) for stored in answer.records)
+        records = tuple(KeyedRecord.from_record(stored.offset, stored.record) for stored in answer.records)
         history = self._cluster.checker.histories.of_partition(PRICES, 0)
         assert history is not None, "the topic is never deleted"
         self._oracle.keyed_reads.append(KeyedRead(at, answer.next_offset, records, len(history.chains) - 1))
@@ -179,11 +181,11 @@ class CompactionWorkload:
 
         Raises RecoveryTimeout if either step takes more than `limit` microseconds.
         """
-        self._cluster.expect_well(limit, self._uncompacted, "compaction does not end")
+        self._cluster.expect_well(limit, self._describe_uncompacted, "compaction does not end")
         process, client = self._cluster.client("k-reads")
 
         async def read() -> None:
-            wholes = [await self._whole(channel) for channel in self._cluster.channels()]
+            wholes = [await self._read_whole_topic(channel) for channel in self._cluster.channels()]
             assert all(whole == wholes[0] for whole in wholes), (
                 f"K2 equal bases: the nodes return different records: {wholes}"
             )
@@ -192,9 +194,9 @@ class CompactionWorkload:
 
         self._cluster.expect(limit, self._cluster.spawn(process, read()).done, "the compacted topic cannot be read")
 
-    def _uncompacted(self) -> str:
+    def _describe_uncompacted(self) -> str:
         group = self._cluster.checker.histories.metadata().topics[PRICES].partitions[0].group
-        for node_core in self._cluster.assemblies:
+        for node_core in self._cluster.node_cores:
             replica = node_core.replicas.group(group)
             if replica is not None and (
                 replica.compaction_state.is_due(replica) or not replica.compaction_state.is_settled
@@ -202,9 +204,9 @@ class CompactionWorkload:
                 return f"{replica.me} is at {replica.compaction_state.segment}"
         return ""
 
-    async def _whole(self, channel: SimChannel) -> list[Keyed]:
+    async def _read_whole_topic(self, channel: SimChannel) -> list[KeyedRecord]:
         at = 0
-        records = list[Keyed]()
+        records = list[KeyedRecord]()
         while True:
             answer = await self._fetch(channel, at, 0)
             records += self._oracle.keyed_reads[-1].records

@@ -29,10 +29,10 @@ from raftmq.errors import (
 )
 from raftmq.errors import Outcome as Applied
 from raftmq.testing.clients.group_member import OffsetCommit, RecordedCalls, oversleep, try_commit, use_member_ids
-from raftmq.testing.history.history import Commit, Given, Group, Outcome, Ownership, Read
-from raftmq.testing.sim.models.client_history import Answer, Partition, named
+from raftmq.testing.history.history import Commit, Group, OffsetSpan, Outcome, Ownership, Read
+from raftmq.testing.sim.models.client_history import Answer, Partition, partition_name
 from raftmq.testing.sim.scenarios.consumer_group_scenario import GroupPlan, Life, rack_of
-from raftmq.testing.sim.workloads.workload import Task, until_done
+from raftmq.testing.sim.workloads.workload import Task, retry_until_done
 from raftmq.testing.sim.world.cluster import SimCluster
 from raftmq.testing.sim.world.process import Process
 from raftmq.v1 import groups_pb2
@@ -59,7 +59,7 @@ class GroupHistory:
     rivals: set[str] = field(default_factory=set)
     """Processes that share or shared an instance id. Each of their joins replaces the other process."""
 
-    def came(self, process: str, instance: str) -> None:
+    def note_member_started(self, process: str, instance: str) -> None:
         self.counts["members started"] += 1
         if not instance:
             return
@@ -68,30 +68,30 @@ class GroupHistory:
         if len(alive) > 1:
             self.rivals |= alive
 
-    def went(self, process: str, instance: str) -> None:
+    def note_member_left(self, process: str, instance: str) -> None:
         """Record that a process has left the consumer group permanently."""
         if instance:
             self.alive[instance].discard(process)
 
-    def owns(self, member: str, epoch: int, partition: Partition) -> None:
+    def note_assignment(self, member: str, epoch: int, partition: Partition) -> None:
         """Record that the coordinator assigned a partition to a member in `epoch`."""
         self.counts["partitions taken up"] += 1
-        self.note(member, f"owns {named(partition)} epoch {epoch}")
-        self.told.owned.append(Ownership(self.new_time(), member, epoch, named(partition)))
+        self.note(member, f"owns {partition_name(partition)} epoch {epoch}")
+        self.told.owned.append(Ownership(self.new_time(), member, epoch, partition_name(partition)))
 
-    def given(self, member: str, partition: Partition, offset: int) -> None:
+    def note_returned(self, member: str, partition: Partition, offset: int) -> None:
         """Record that the consumer returned a record to the application."""
         is_timely = self.is_timely and member.rpartition(".")[0] not in self.rivals
         time = self.new_time()
-        self.told.given.append(Given(time, member, named(partition), offset, offset + 1, is_timely))
+        self.told.given.append(OffsetSpan(time, member, partition_name(partition), offset, offset + 1, is_timely))
 
-    def processed(self, member: str, partition: Partition, offset: int) -> None:
+    def note_processed(self, member: str, partition: Partition, offset: int) -> None:
         self.counts["records processed by members"] += 1
-        self.told.processed.append(Given(self.new_time(), member, named(partition), offset, offset + 1))
+        self.told.processed.append(OffsetSpan(self.new_time(), member, partition_name(partition), offset, offset + 1))
 
     # -- commits -----------------------------------------------------------------------------------------------------
 
-    def committing(
+    def begin_commit(
         self, member: str, epoch: int, offsets: Mapping[Partition, int], starts: Collection[Partition] = ()
     ) -> list[Commit]:
         """Record a commit request.
@@ -102,26 +102,26 @@ class GroupHistory:
         for partition, offset in sorted(offsets.items()):
             begins = partition in starts
             most = self.begins_at_most(partition) if begins else None
-            commits.append(Commit(member, epoch, named(partition), offset, self.new_time(), begins, most))
+            commits.append(Commit(member, epoch, partition_name(partition), offset, self.new_time(), begins, most))
         self.told.commits += commits
         return commits
 
-    def committed(self, commit: Commit, answer: Answer, reason: str = "") -> None:
+    def note_commit_result(self, commit: Commit, answer: Answer, reason: str = "") -> None:
         self.counts[f"group commits {answer.value}"] += 1
         self.note(commit.member, f"commits {commit.partition} {commit.offset}: {answer.value} {reason}")
         commit.returned, commit.outcome = self.new_time(), OUTCOMES[answer]
 
     # -- questions ---------------------------------------------------------------------------------------------------
 
-    def asking(self) -> int:
+    def begin_offsets_request(self) -> int:
         """Record that a client requests the committed offsets, and return the time of the request."""
         return self.new_time()
 
-    def answered(self, since: int, asked: Collection[Partition], offsets: Mapping[Partition, int]) -> None:
+    def note_offsets_response(self, since: int, asked: Collection[Partition], offsets: Mapping[Partition, int]) -> None:
         """Record the response. A partition that is missing from `offsets` has no committed offset."""
         self.counts["committed offsets answered"] += 1
-        named_offsets = {named(partition): offset for partition, offset in offsets.items()}
-        self.told.reads.append(Read(since, self.new_time(), named_offsets, frozenset(map(named, asked))))
+        named_offsets = {partition_name(partition): offset for partition, offset in offsets.items()}
+        self.told.reads.append(Read(since, self.new_time(), named_offsets, frozenset(map(partition_name, asked))))
 
 
 RETRY_S = 0.2
@@ -136,41 +136,41 @@ class _Calls(RecordedCalls):
 
     async def call(self, method: AnyMethod, request: Any, **options: Any) -> Any:
         if isinstance(request, groups_pb2.FetchOffsetsRequest):
-            question = self._history.asking()
+            question = self._history.begin_offsets_request()
             answer = await super().call(method, request, **options)
             offsets = {
                 Partition(committed.topic, committed.partition): committed.offset for committed in answer.offsets
             }
             asked = [Partition(topic.topic, number) for topic in request.topics for number in topic.partitions]
-            self._history.answered(question, asked, offsets)
+            self._history.note_offsets_response(question, asked, offsets)
             return answer
         return await super().call(method, request, **options)
 
     @contextmanager
-    def recording(self, commit: OffsetCommit) -> Iterator[None]:
+    def record_commit(self, commit: OffsetCommit) -> Iterator[None]:
         offsets = {Partition(*key): offset for key, offset in commit.offsets.items()}
         starts = {Partition(*key) for key in commit.starts}
-        commits = self._history.committing(commit.member_id, commit.epoch, offsets, starts)
+        commits = self._history.begin_commit(commit.member_id, commit.epoch, offsets, starts)
         try:
             yield
         except RaftmqError as error:
-            self._ended(commits, _answer_of(error), error.reason)
+            self._record_commit_results(commits, _answer_of(error), error.reason)
             raise
         except asyncio.CancelledError:
-            self._ended(commits, Answer.UNKNOWN, "CANCELLED")
+            self._record_commit_results(commits, Answer.UNKNOWN, "CANCELLED")
             raise
-        refused = {named(Partition(*key)): reason for key, reason in commit.refused.items()}
+        refused = {partition_name(Partition(*key)): reason for key, reason in commit.refused.items()}
         for recorded_commit in commits:
             if (reason := refused.get(recorded_commit.partition)) is None:
-                self._history.committed(recorded_commit, Answer.OK)
+                self._history.note_commit_result(recorded_commit, Answer.OK)
             else:
-                self._history.committed(
+                self._history.note_commit_result(
                     recorded_commit, Answer.UNKNOWN if commit.is_doubtful else Answer.FAILED, reason
                 )
 
-    def _ended(self, commits: Sequence[Commit], answer: Answer, reason: str) -> None:
+    def _record_commit_results(self, commits: Sequence[Commit], answer: Answer, reason: str) -> None:
         for commit in commits:
-            self._history.committed(commit, answer, reason)
+            self._history.note_commit_result(commit, answer, reason)
 
 
 def _answer_of(error: RaftmqError) -> Answer:
@@ -200,8 +200,8 @@ class Member:
         return self.process.is_alive and self._work is not None and not self._work.done()
 
     def start(self) -> None:
-        self._history.came(self.name, self.life.instance)
-        self._work = self._group.cluster.spawn(self.process, self._live())
+        self._history.note_member_started(self.name, self.life.instance)
+        self._work = self._group.cluster.spawn(self.process, self._run_lifetime())
 
     def leave(self) -> None:
         """Finish the current record and leave the consumer group. Must be called on the member's event loop."""
@@ -210,7 +210,7 @@ class Member:
             self._reading.cancel()
 
     async def visit(self) -> None:
-        await until_done(self._client.__aenter__)
+        await retry_until_done(self._client.__aenter__)
         self.consumer = self._join()
         async with self.consumer as consumer:
             await self._assigned.wait()
@@ -231,22 +231,24 @@ class Member:
             max_bytes=plan.max_bytes,
             max_wait_ms=self._rng.choice((100, 500)),
             unavailable_timeout_ms=5_000,
-            on_assigned=self._took_up,
+            on_assigned=self._on_partitions_assigned,
             on_revoked=lambda partitions: None,
-            on_lost=self._lost,
+            on_lost=self._on_partitions_lost,
             rack=rack_of(self._group.cluster.plan, self.life.at),
         )
         use_member_ids(consumer, self._new_id)
         _Calls(consumer, self._history).install()
         return consumer
 
-    def _took_up(self, partitions: Sequence[Position]) -> None:
+    def _on_partitions_assigned(self, partitions: Sequence[Position]) -> None:
         assert self.consumer is not None
         for topic, number in partitions:
-            self._history.owns(self.consumer.member_id, self.consumer._membership.epoch, Partition(topic, number))
+            self._history.note_assignment(
+                self.consumer.member_id, self.consumer._membership.epoch, Partition(topic, number)
+            )
         self._assigned.set()
 
-    def _lost(self, partitions: Sequence[Position]) -> None:
+    def _on_partitions_lost(self, partitions: Sequence[Position]) -> None:
         self._history.counts["partitions lost"] += len(partitions)
 
     def _new_id(self) -> str:
@@ -255,13 +257,13 @@ class Member:
 
     # -- life --------------------------------------------------------------------------------------------------------
 
-    async def _live(self) -> None:
+    async def _run_lifetime(self) -> None:
         await self._stay_in_group()
-        self._history.went(self.name, self.life.instance)
+        self._history.note_member_left(self.name, self.life.instance)
 
     async def _stay_in_group(self) -> None:
         """Stay in the consumer group until the member has to leave or is fenced."""
-        await until_done(self._client.__aenter__)
+        await retry_until_done(self._client.__aenter__)
         while not self.is_leaving:
             self.consumer = self._join()
             try:
@@ -311,11 +313,11 @@ class Member:
         member = consumer.member_id
         key = Partition(records[0].topic, records[0].partition)
         for record in records:
-            history.given(member, key, record.offset)
+            history.note_returned(member, key, record.offset)
         if plan.process_ms:
             await asyncio.sleep(rng.expovariate(1.0) * plan.process_ms / 1000)
         for record in records:
-            history.processed(member, key, record.offset)
+            history.note_processed(member, key, record.offset)
         if self._oversleeps and not self._group.is_over:
             length = self._oversleeps
             self._oversleeps = 0
@@ -382,11 +384,11 @@ class Memberships:
         member.start()
         after = self.cluster.agenda.after
         if life.nap[1]:
-            after(max(0, life.nap[0] - life.at), self._nap, member, life.nap[1])
+            after(max(0, life.nap[0] - life.at), self._pause_member, member, life.nap[1])
         if life.end != "stay":
             after(life.length, self._end, member)
 
-    def _nap(self, member: Member, length: int) -> None:
+    def _pause_member(self, member: Member, length: int) -> None:
         if not self.is_over and member.is_alive:
             self.history.counts["members stopped for a while"] += 1
             member.process.pause()
@@ -399,7 +401,7 @@ class Memberships:
         if member.life.end == "kill":
             self.history.counts["members killed"] += 1
             member.process.kill()
-            self.history.went(member.name, member.life.instance)
+            self.history.note_member_left(member.name, member.life.instance)
         else:
             self._asked_to_leave.add(member.name)
             member.process.post(member.leave)
@@ -426,7 +428,7 @@ class Memberships:
     def end(self, limit: int) -> None:
         """Wait for the consumer group to recover, then let all members leave. Each step may take `limit`
         microseconds."""
-        self.cluster.expect_well(limit, self.unwell, "the consumer group did not recover")
+        self.cluster.expect_well(limit, self.unrecovered_reason, "the consumer group did not recover")
         for member in self.members:
             if member.is_alive:
                 member.process.post(member.leave)
@@ -442,10 +444,10 @@ class Memberships:
     # -- questions ---------------------------------------------------------------------------------------------------
 
     async def _ask(self, task: Task) -> None:
-        await until_done(task.client.__aenter__)
-        while not task.stopping():
+        await retry_until_done(task.client.__aenter__)
+        while not task.should_stop():
             await task.rest(task.rng.uniform(0.05, 0.4))
-            question = self.history.asking()
+            question = self.history.begin_offsets_request()
             try:
                 committed_offsets = await task.client.groups.committed(self.plan.name, timeout_ms=3_000)
             except UnknownGroup:
@@ -456,13 +458,13 @@ class Memberships:
                 self.history.counts[f"committed {error.reason}"] += 1
                 continue
             offsets = {Partition(*key): committed.offset for key, committed in committed_offsets.items()}
-            self.history.answered(question, self.partitions, offsets)
+            self.history.note_offsets_response(question, self.partitions, offsets)
 
     # -- the end -----------------------------------------------------------------------------------------------------
 
-    def unwell(self) -> str:
+    def unrecovered_reason(self) -> str:
         """Return why the consumer group has not recovered after the faults, or an empty string if it has."""
-        assemblies = self.cluster.assemblies
+        assemblies = self.cluster.node_cores
         groups = [
             group
             for node_core in assemblies

@@ -15,7 +15,7 @@ from functools import partial
 from itertools import count
 from typing import TYPE_CHECKING, Any
 
-from raftmq.client._net.connection import Address, ConnectionPool, Load
+from raftmq.client._net.connection import Address, CallSize, ConnectionPool
 from raftmq.client.client import Client
 from raftmq.client.retry import RetryPolicy
 from raftmq.common import grpc_status, rpc_methods
@@ -66,7 +66,7 @@ class PushChannel(SimChannel):
         super().__init__(network, process, node)
         self._streams: dict[int, _Stream] = {}
 
-    async def call(self, method: AnyMethod, request: Any, *, timeout_ms: int, load: Load | None = None) -> Any:
+    async def call(self, method: AnyMethod, request: Any, *, timeout_ms: int, load: CallSize | None = None) -> Any:
         """Make the call on a stream if it is a Receive call, or a settlement while a stream is open."""
         stream = next((stream for stream in self._streams.values() if stream.is_open), None)
         with self._avoiding_failed_node():

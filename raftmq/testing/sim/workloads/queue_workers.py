@@ -17,12 +17,12 @@ from raftmq.core.partition.queues.delivery_state import QueueCounter, QueueGroup
 from raftmq.core.partition.state_machine import PartitionMachine
 from raftmq.errors import QueueFull
 from raftmq.testing.sim.models.client_history import Answer
-from raftmq.testing.sim.models.queue_model import judged, letters_in, lives
+from raftmq.testing.sim.models.queue_model import letters_in, replay_queue_outcomes, split_at_resets
 from raftmq.testing.sim.scenarios.retention_scenario import FOREVER
 from raftmq.testing.sim.workloads import queue_workload
 from raftmq.testing.sim.workloads.queue_push import push_client
 from raftmq.testing.sim.workloads.queue_workload import LETTERS, QueuePlan, WorkerFault
-from raftmq.testing.sim.workloads.workload import Task, until_done
+from raftmq.testing.sim.workloads.workload import Task, retry_until_done
 from raftmq.testing.sim.world.network import Cut
 from raftmq.testing.sim.world.process import WALL_START_MS, Process
 
@@ -45,11 +45,11 @@ class QueueWorkers:
 
     # -- the safety phase --------------------------------------------------------------------------------------------
 
-    def dress(self, topic: str, rng: Random) -> dict[str, Any]:
+    def random_message_options(self, topic: str, rng: Random) -> dict[str, Any]:
         """Return random values for the optional fields of a message for `topic`, as ``Producer.enqueue`` arguments."""
         wall_ms = WALL_START_MS + self._cluster.agenda.now // 1000
         plan = next((plan for plan in self._plans if plan.topic == topic), None)
-        return {} if plan is None else queue_workload.dressing(plan, rng, wall_ms)
+        return {} if plan is None else queue_workload.random_message_options(plan, rng, wall_ms)
 
     async def create(self, task: Task, topics: Awaitable[None]) -> None:
         await topics
@@ -62,17 +62,20 @@ class QueueWorkers:
         for plan in self._plans:
             partitions = self._cluster.plan.topics[plan.topic]
             pause_ms = self._cluster.plan.election_ms
-            client(f"o{plan.group}", partial(queue_workload.tend, plan=plan, partitions=partitions, pause_ms=pause_ms))
+            client(
+                f"o{plan.group}",
+                partial(queue_workload.run_admin_actions, plan=plan, partitions=partitions, pause_ms=pause_ms),
+            )
             for _ in range(plan.workers):
                 if plan.idle_ms:
                     self._cluster.agenda.after(1000 * plan.idle_ms, self._replace, plan)
                 else:
-                    self._hire(plan)
+                    self._start_worker(plan)
             for fault in self._cluster.plan.worker_faults:
                 if fault.queue == plan.name:
-                    self._cluster.agenda.after(fault.at, self._befall, plan, fault)
+                    self._cluster.agenda.after(fault.at, self._inject_worker_fault, plan, fault)
 
-    def _hire(self, plan: QueuePlan) -> None:
+    def _start_worker(self, plan: QueuePlan) -> None:
         self._hired += 1
         name = f"w{self._hired}.{plan.group}"
         process, client = self._cluster.client(name)
@@ -82,14 +85,14 @@ class QueueWorkers:
         worker = queue_workload.Worker(task, plan, lambda: self._cluster.agenda.now)
 
         async def whole() -> None:
-            await until_done(client.__aenter__)
+            await retry_until_done(client.__aenter__)
             await worker.work()
 
         if self._is_over:
             task.end()
         self._workers.append((process, task, plan, self._cluster.spawn(process, whole())))
 
-    def _befall(self, plan: QueuePlan, fault: WorkerFault) -> None:
+    def _inject_worker_fault(self, plan: QueuePlan, fault: WorkerFault) -> None:
         cluster = self._cluster
         workers = [worker for worker in self._workers if worker[2] is plan and worker[0].is_alive]
         if self._is_over or not workers:
@@ -105,7 +108,7 @@ class QueueWorkers:
             case "pause":
                 if not process.is_paused:
                     process.pause()
-                    cluster.agenda.after(length, self._oversleeps, process, plan, cluster.agenda.now)
+                    cluster.agenda.after(length, self._resume_paused_worker, process, plan, cluster.agenda.now)
             case _:
                 network = cluster.network
                 how = (Cut.DROP, Cut.HOLD, Cut.REFUSE)[fault.pick % 3]
@@ -116,9 +119,9 @@ class QueueWorkers:
 
     def _replace(self, plan: QueuePlan) -> None:
         if not self._is_over:
-            self._hire(plan)
+            self._start_worker(plan)
 
-    def _oversleeps(self, process: Process, plan: QueuePlan, since: int) -> None:
+    def _resume_paused_worker(self, process: Process, plan: QueuePlan, since: int) -> None:
         """Resume a paused worker, and count its unacknowledged messages whose leases expired during the pause."""
         now = self._cluster.agenda.now
         history = self._cluster.checker.oracle.queues[plan.name]
@@ -144,9 +147,9 @@ class QueueWorkers:
             process.post(task.end)
         for plan in self._plans:
             if not any(worker[2] is plan and worker[0].is_alive for worker in self._workers):
-                self._hire(plan)
+                self._start_worker(plan)
 
-    def unfinished(self) -> str:
+    def describe_unfinished(self) -> str:
         """Describe the first queue partition that still has work to do, or return "" if only dead-lettered and
         scheduled messages are left."""
         for plan in self._plans:
@@ -155,7 +158,7 @@ class QueueWorkers:
             number = self._ids()[plan.name]
             for partition in topic.partitions:
                 where = f"queue {plan.name}, partition {partition.partition}"
-                led = self._leading(partition.group)
+                led = self._leader_state(partition.group)
                 if led is None:
                     return f"{where}: no leader"
                 machine, now_wall = led
@@ -166,11 +169,11 @@ class QueueWorkers:
                     return f"{where}: the group has read up to offset {group.frontier} of {machine.next_offset}"
                 # A message that comes due during the final read could expire then, and add a dead letter.
                 ahead_ms = 2_000 if plan.settings.has_dead_letters else 0
-                if left := unfinished(group, now_wall + ahead_ms):
+                if left := unfinished_offsets(group, now_wall + ahead_ms):
                     return f"{where}: {len(left)} messages are not done, including offsets {left[:10]}"
                 # A record that was given up has nothing to copy, so its dead letter stays in the queue.
-                history = self._cluster.checker.histories.of(partition.group)
-                unrouted = group.parked.unrouted(0, 10 + sum(map(len, history.given_up)))
+                history = self._cluster.checker.histories.for_group(partition.group)
+                unrouted = group.parked.unrouted_offsets(0, 10 + sum(map(len, history.given_up)))
                 waiting = [offset for offset in unrouted if not history.is_given_up(offset)]
                 if plan.settings.has_dead_letters and waiting:
                     return f"{where}: dead letters {waiting} are not copied"
@@ -178,7 +181,7 @@ class QueueWorkers:
 
     def finish(self, limit: int) -> None:
         """Finish all messages and stop the workers. Raises RecoveryTimeout after `limit` microseconds."""
-        self._cluster.expect_well(limit, self.unfinished, "queues are not done")
+        self._cluster.expect_well(limit, self.describe_unfinished, "queues are not done")
         for process, _, _, working in self._workers:
             if process.is_alive:
                 process.post(working.cancel)
@@ -188,7 +191,7 @@ class QueueWorkers:
             "the workers did not finish",
         )
 
-    def rest(self) -> None:
+    def disable_retention(self) -> None:
         """Turn off retention before the final checks if the run has queues. A deletion that is already scheduled may
         still run."""
         trim_ms = self._cluster.plan.retention.trim_ms
@@ -210,9 +213,9 @@ class QueueWorkers:
         )
         drops = plan.depth is not None and plan.depth.overflow == "drop_oldest"
         forgets = plan.retention.forgets or drops
-        final.queues = judged(self._plans, checker.oracle.queues, final.logs, self._ids(), forgets)
+        final.queues = replay_queue_outcomes(self._plans, checker.oracle.queues, final.logs, self._ids(), forgets)
         for outcome in final.queues:
-            final.lives.queues.update(lives(outcome.history, outcome.groups))
+            final.lives.queues.update(split_at_resets(outcome.history, outcome.groups))
         final.depth = plan.depth
         overflows = [
             process.node_core.local_partitions.backpressure.overflows
@@ -251,18 +254,18 @@ class QueueWorkers:
         }
 
     def _image(self) -> MetadataImage:
-        return self._cluster.assemblies[0].controller.image
+        return self._cluster.node_cores[0].controller.image
 
-    def _leading(self, group_id: GroupId) -> tuple[PartitionMachine, int] | None:
+    def _leader_state(self, group_id: GroupId) -> tuple[PartitionMachine, int] | None:
         """Return the state machine of the partition's leader, and its current wall time."""
-        for node in self._cluster.serving(group_id):
+        for node in self._cluster.serving_leaders(group_id):
             replica = node.core.replicas.groups[group_id]
             if isinstance(replica.machine, PartitionMachine):
                 return replica.machine, replica.stamp(node.clock.tick(), node.clock.wall_ms()).wall_ms
         return None
 
 
-def unfinished(group: QueueGroup, wall_ms: int) -> Sequence[int]:
+def unfinished_offsets(group: QueueGroup, wall_ms: int) -> Sequence[int]:
     """Return the offsets that are neither done, dead-lettered, nor waiting for a future wall time (their own, or that
     of an earlier record with the same key).
     """

@@ -26,7 +26,7 @@ from raftmq.node.broker.queues.receive import unpack_token
 from raftmq.testing.clients.outcomes import outcome_of
 from raftmq.testing.clients.queue_worker import Action, ErraticWorker, Kind, Timing
 from raftmq.testing.history.history import FOREIGN, Delivery, Outcome, Queue
-from raftmq.testing.sim.models.client_history import Partition, named
+from raftmq.testing.sim.models.client_history import Partition, partition_name
 from raftmq.testing.sim.workloads.ack_publish_workload import (
     ResultPlan,
     ResultPublisher,
@@ -34,7 +34,7 @@ from raftmq.testing.sim.workloads.ack_publish_workload import (
     is_result,
     settlement,
 )
-from raftmq.testing.sim.workloads.workload import Task, until_done
+from raftmq.testing.sim.workloads.workload import Task, retry_until_done
 
 SHARE = 0.22
 """The share of seeds with queue groups, among those without a consumer group."""
@@ -149,7 +149,7 @@ def _draw(rng: Random, topic: str, group: str, election_ms: int, keys: int, spec
     )
 
 
-def draw_faces(rng: Random, plans: Sequence[QueuePlan]) -> list[QueuePlan]:
+def draw_optional_features(rng: Random, plans: Sequence[QueuePlan]) -> list[QueuePlan]:
     """Choose optional queue features with a separate random number generator, so the rest of the plan is unchanged."""
     plans = [replace(plan, results=draw_results(rng)) for plan in plans]
     if rng.random() < 0.35:
@@ -220,7 +220,7 @@ def draw_timing(rng: Random, plan: QueuePlan, election_ms: int, *, may_delay: bo
     return replace(plan, settings=settings)
 
 
-def leave_alone(rng: Random, plans: Sequence[QueuePlan], length_ms: int, *, schedules: bool) -> list[QueuePlan]:
+def delay_worker_start(rng: Random, plans: Sequence[QueuePlan], length_ms: int, *, schedules: bool) -> list[QueuePlan]:
     """Leave the queues without workers for the first part of the run, while scheduled records arrive."""
     idle_ms = int(length_ms * rng.uniform(0.3, 0.8))
     special = max(plans[0].special, 0.3) if schedules else 0.0
@@ -237,7 +237,7 @@ def _with_dead_letters(rng: Random, settings: QueueSettings) -> QueueSettings:
     )
 
 
-def dressing(plan: QueuePlan, rng: Random, wall_ms: int) -> dict[str, Any]:
+def random_message_options(plan: QueuePlan, rng: Random, wall_ms: int) -> dict[str, Any]:
     """Return random values for the optional fields of a message, as ``Producer.enqueue`` arguments."""
     dress: dict[str, Any] = {}
     if plan.keys and rng.random() < 0.9:
@@ -262,7 +262,7 @@ async def create(task: Task, plans: Sequence[QueuePlan]) -> None:
         async def attempt(plan: QueuePlan = plan) -> None:
             await task.client.queues.set_group(plan.topic, plan.group, plan.settings, timeout_ms=10_000)
 
-        await until_done(attempt)
+        await retry_until_done(attempt)
         task.oracle.queues[plan.name] = Queue(
             plan.name,
             plan.settings.attempts_max,
@@ -273,8 +273,8 @@ async def create(task: Task, plans: Sequence[QueuePlan]) -> None:
             key_runs=plan.key_run_max > 1,
         )
     if any(plan.settings.dead_letter_exchange for plan in plans):
-        await until_done(partial(task.client.exchanges.declare, DEAD, "fanout", timeout_ms=10_000))
-        await until_done(partial(task.client.exchanges.bind, DEAD, topic=LETTERS, timeout_ms=10_000))
+        await retry_until_done(partial(task.client.exchanges.declare, DEAD, "fanout", timeout_ms=10_000))
+        await retry_until_done(partial(task.client.exchanges.bind, DEAD, topic=LETTERS, timeout_ms=10_000))
 
 
 class Worker(ErraticWorker):
@@ -296,7 +296,7 @@ class Worker(ErraticWorker):
         task = self._task
         plan = self._plan
         for session in count():
-            hands = HONEST_HANDS if task.stopping() else plan.hands
+            hands = HONEST_HANDS if task.should_stop() else plan.hands
             name = f"{task.name}/{session}"
             try:
                 async with task.client.queue(
@@ -313,7 +313,11 @@ class Worker(ErraticWorker):
 
     async def _session(self, worker: QueueWorker, most: int) -> None:
         self._worker = worker
-        works = [worker.run(self._give, concurrency=most)] if self._plan.runs else map(self._hand, [worker] * most)
+        works = (
+            [worker.run(self._handle_message, concurrency=most)]
+            if self._plan.runs
+            else map(self._consume_messages, [worker] * most)
+        )
         hands = [asyncio.create_task(work) for work in works]
         try:
             async with asyncio.timeout(self._plan.session_ms / 1000):
@@ -325,22 +329,22 @@ class Worker(ErraticWorker):
                 hand.cancel()
             await asyncio.wait(hands)
 
-    async def _hand(self, worker: QueueWorker) -> None:
+    async def _consume_messages(self, worker: QueueWorker) -> None:
         async for message in worker:
-            await self._take(message)
+            await self._process_message(message)
 
-    async def _give(self, message: QueueMessage) -> None:
+    async def _handle_message(self, message: QueueMessage) -> None:
         """Process a message as the handler that is passed to ``QueueWorker.run``.
 
         ``run`` sends the acknowledgement and does not report whether it succeeded.
         """
-        if await self._take(message):
+        if await self._process_message(message):
             self._history.settlements.append(settlement(message, "ack", self._now()))
             self._task.oracle.counts["messages left to run to acknowledge"] += 1
         else:
             message.settled()
 
-    async def _take(self, message: QueueMessage) -> bool:
+    async def _process_message(self, message: QueueMessage) -> bool:
         """Process a message. Returns True if it is finished and ``QueueWorker.run`` should acknowledge it."""
         self._note(message)
         try:
@@ -355,16 +359,16 @@ class Worker(ErraticWorker):
         return False
 
     async def _work(self) -> None:
-        if not self._task.stopping():
+        if not self._task.should_stop():
             await asyncio.sleep(self._task.rng.expovariate(1.0) * self._plan.work_ms / 1000)
 
     async def _handle(self, message: QueueMessage) -> None:
-        if self._task.stopping() and self._own_left:
+        if self._task.should_stop() and self._own_left:
             self._own_left -= 1
             await self._decide(message, (("longer", 1), ("shorter", 3)))
-        elif self._task.stopping() and self._publisher.wants(message):
+        elif self._task.should_stop() and self._publisher.wants(message):
             await self._acknowledge_together(message, TOGETHER_AT_LAST)
-        elif self._task.stopping():
+        elif self._task.should_stop():
             await self.settle(message, "ack")
         else:
             await self._work()
@@ -397,7 +401,7 @@ class Worker(ErraticWorker):
             apart = together + apart
             together = []
         await asyncio.gather(*(self.settle(message, "ack") for message in apart))
-        if together and not await self._publisher.several(self._worker, together):
+        if together and not await self._publisher.ack_several(self._worker, together):
             await asyncio.gather(*(self.settle(message, "release") for message in together))
 
     def _note(self, message: QueueMessage) -> None:
@@ -405,13 +409,13 @@ class Worker(ErraticWorker):
         record = ConsumedRecord(
             *partition, message.offset, message.key, message.value, (), None, message.append_time_ms, 0
         )
-        self._task.oracle.polled(self._task.name, partition, message.offset, record)
+        self._task.oracle.note_polled(self._task.name, partition, message.offset, record)
         self._task.oracle.counts["messages handed out"] += 1
         key = f"none {message.offset}" if message.key is None else message.key.decode()
         now = self._now()
         self._history.deliveries.append(
             Delivery(
-                now, self._task.name, named(partition), message.offset, unpack_token(message.token).lease,
+                now, self._task.name, partition_name(partition), message.offset, unpack_token(message.token).lease,
                 message.attempt, message.failures, FOREIGN, key, now + message.lease_left_ms * 1000,
             )
         )  # fmt: skip
@@ -422,7 +426,7 @@ class Worker(ErraticWorker):
     async def settle(self, message: QueueMessage, kind: Kind, alone_ms: int | None = None) -> None:
         if kind == "ack" and self._publisher.wants(message):
             assert self._worker is not None
-            if await self._publisher.one(self._worker, message):
+            if await self._publisher.ack_one(self._worker, message):
                 return
             kind = "release"
         recorded = settlement(message, kind, self._now())
@@ -446,16 +450,16 @@ class Worker(ErraticWorker):
         recorded.returned = self._now()
 
 
-async def tend(task: Task, plan: QueuePlan, partitions: int, pause_ms: float) -> None:
+async def run_admin_actions(task: Task, plan: QueuePlan, partitions: int, pause_ms: float) -> None:
     """Run administrative actions, such as pause, seek or redrive, on a work queue at random times, and resume it at
     the end."""
     counts = task.oracle.counts
     rng = task.rng
-    while plan.tending and not task.stopping():
+    while plan.tending and not task.should_stop():
         await task.rest(rng.uniform(0.3, 1.5) * pause_ms / 1000)
         kind = rng.choice(plan.tending)
         try:
-            await _tend(task, plan, kind, partitions, pause_ms)
+            await _run_admin_action(task, plan, kind, partitions, pause_ms)
             counts[f"queue {kind}"] += 1
         except RaftmqError as error:
             counts[f"queue {kind} {error.reason}"] += 1
@@ -463,7 +467,7 @@ async def tend(task: Task, plan: QueuePlan, partitions: int, pause_ms: float) ->
         await _pause(task, plan, paused=False)
 
 
-async def _tend(task: Task, plan: QueuePlan, kind: str, partitions: int, pause_ms: float) -> None:
+async def _run_admin_action(task: Task, plan: QueuePlan, kind: str, partitions: int, pause_ms: float) -> None:
     queues = task.client.queues
     rng = task.rng
     match kind:

@@ -36,7 +36,7 @@ WAYS = tuple(
 )
 
 
-class Found(NamedTuple):
+class FoundRecord(NamedTuple):
     offset: int
     value: bytes
     epoch: int
@@ -44,7 +44,7 @@ class Found(NamedTuple):
 
 
 class Answer(NamedTuple):
-    records: list[Found]
+    records: list[FoundRecord]
     next_offset: int
     is_end: bool
     """Whether the fetch reached the last stable offset."""
@@ -67,9 +67,9 @@ async def fetch(channel: SimChannel, partition: Partition, offset: int, way: Rea
     request.max_wait.FromMilliseconds(wait_ms)
     answer = await channel.call(rpc_methods.FETCH, request, timeout_ms=2_000 + wait_ms)
     if way.plain:
-        records = [Found(stored.offset, stored.record.value, 0) for stored in answer.records]
+        records = [FoundRecord(stored.offset, stored.record.value, 0) for stored in answer.records]
     else:
-        records = [record for record in _unpacked(answer) if record.offset >= offset]
+        records = [record for record in _committed_records(answer) if record.offset >= offset]
     assert all(offset <= record.offset < answer.next_offset for record in records), f"{partition} at {offset}: {answer}"
     return Answer(
         records,
@@ -80,7 +80,7 @@ async def fetch(channel: SimChannel, partition: Partition, offset: int, way: Rea
     )
 
 
-def _unpacked(answer: Any) -> Iterator[Found]:
+def _committed_records(answer: Any) -> Iterator[FoundRecord]:
     """Yield the committed records as Kafka clients do: an aborted transaction spans from its first offset to its
     producer's next marker.
     """
@@ -95,15 +95,15 @@ def _unpacked(answer: Any) -> Iterator[Found]:
                 aborted.discard(header.producer_id)
         elif not (header.flags & FLAG_TRANSACTIONAL and header.producer_id in aborted):
             for offset, record in enumerate(decode_records(header, batch.records), batch.base_offset):
-                yield Found(offset, record.value, batch.leader_epoch)
+                yield FoundRecord(offset, record.value, batch.leader_epoch)
 
 
-async def follow(task: Task, channels: Sequence[SimChannel], partition: Partition, pause_ms: float) -> None:
+async def read_continuously(task: Task, channels: Sequence[SimChannel], partition: Partition, pause_ms: float) -> None:
     """Read from the start until the run is over, changing the node and the mode with each fetch."""
     rng = task.rng
     at = 0
     expected = 0
-    while not task.stopping():
+    while not task.should_stop():
         channel = rng.choice(channels)
         way = rng.choice(WAYS)
         try:
@@ -119,17 +119,17 @@ async def follow(task: Task, channels: Sequence[SimChannel], partition: Partitio
             continue
         for offset, value, _ in answer.records:
             record = ConsumedRecord(partition.topic, partition.number, offset, None, value, (), None, 0, 0)
-            task.oracle.polled(task.name, partition, expected, record)
+            task.oracle.note_polled(task.name, partition, expected, record)
             expected = offset + 1
         task.oracle.counts["reads that an open transaction held back"] += answer.is_end and not answer.is_all
         at = answer.next_offset
         await task.rest(rng.expovariate(1.0) * pause_ms / 1000)
 
 
-async def read_whole(channel: SimChannel, partition: Partition, way: ReadMode) -> list[Found]:
+async def read_whole(channel: SimChannel, partition: Partition, way: ReadMode) -> list[FoundRecord]:
     """Read a whole partition that has no open transaction. Raises RaftmqError if a fetch fails."""
     at = 0
-    records = list[Found]()
+    records = list[FoundRecord]()
     while True:
         try:
             answer = await fetch(channel, partition, at, way)

@@ -18,7 +18,7 @@ from raftmq.common.frozen_dataclass import frozen
 from raftmq.core.records.batch import decode_records, partition_for_key
 from raftmq.errors import OffsetOutOfRange, Outcome, RaftmqError, UnknownExchange, UnknownTopic, Unroutable
 from raftmq.testing.sim.models.client_history import Answer, Partition, Send
-from raftmq.testing.sim.workloads.workload import Task, until_done
+from raftmq.testing.sim.workloads.workload import Task, retry_until_done
 from raftmq.testing.sim.world.client import SimChannel
 from raftmq.v1 import broker_pb2, types_pb2
 
@@ -46,7 +46,7 @@ async def call_anybody(task: Task, plan: StubClientPlan, channels: Sequence[SimC
 async def call_under_ids(task: Task, plan: StubClientPlan, channels: Sequence[SimChannel]) -> None:
     """Send records one at a time with a message id, retrying each until it is acknowledged and sometimes after that."""
     number = 0
-    while not task.stopping():
+    while not task.should_stop():
         number += 1
         partition = Partition(plan.topic, task.rng.randrange(plan.partitions))
         await _send_under_id(task, plan, channels, partition, f"{task.name}:{number}")
@@ -56,7 +56,7 @@ async def call_under_ids(task: Task, plan: StubClientPlan, channels: Sequence[Si
 async def _send_under_id(
     task: Task, plan: StubClientPlan, channels: Sequence[SimChannel], partition: Partition, message_id: str
 ) -> None:
-    send = task.oracle.sending(message_id.encode(), partition, plan.acks)
+    send = task.oracle.begin_send(message_id.encode(), partition, plan.acks)
     request = broker_pb2.ProduceRequest(
         topic=partition.topic,
         partition=partition.number,
@@ -74,7 +74,7 @@ async def _send_under_id(
         except RaftmqError as error:
             task.oracle.counts[f"named {error.reason}"] += 1
             worst = error if worst is None or error.outcome is not Outcome.NOT_APPLIED else worst
-            if task.stopping():
+            if task.should_stop():
                 break
             await task.rest(task.rng.expovariate(1.0) * plan.pause_ms / 1000)
             continue
@@ -82,10 +82,10 @@ async def _send_under_id(
         if send.answer is Answer.OK:
             assert (receipt.duplicate, receipt.offset) == (True, send.offset), f"{message_id}: {send}, then {receipt}"
         else:
-            task.oracle.sent(send, receipt)
+            task.oracle.note_send_succeeded(send, receipt)
     if send.answer is not Answer.OK:
         assert worst is not None
-        task.oracle.unsent(send, worst)
+        task.oracle.note_send_failed(send, worst)
 
 
 async def call_with_record_ids(task: Task, plan: StubClientPlan, channels: Sequence[SimChannel]) -> None:
@@ -100,7 +100,7 @@ async def call_with_record_ids(task: Task, plan: StubClientPlan, channels: Seque
     await asyncio.gather(sender.run(channels), sender.run(channels))
     for send, error in sender.open.values():
         if error is not None:
-            task.oracle.unsent(send, error)
+            task.oracle.note_send_failed(send, error)
 
 
 class _NamedSender:
@@ -116,11 +116,11 @@ class _NamedSender:
     async def run(self, channels: Sequence[SimChannel]) -> None:
         task = self._task
         rng = self._task.rng
-        while not task.stopping():
+        while not task.should_stop():
             chosen = [send for send, _ in self.open.values() if rng.random() < 0.7]
             for _ in range(rng.randint(0, 2) if len(self.open) < 4 else 0):
                 value = f"{task.name}:{next(self._numbers)}".encode()
-                send = task.oracle.sending(value, self._partition, self._plan.acks)
+                send = task.oracle.begin_send(value, self._partition, self._plan.acks)
                 self.open[send.value] = send, None
                 chosen += [send] * rng.choice((1, 1, 2))
             chosen += rng.sample(self._done, min(len(self._done), rng.randint(0, 2)))
@@ -156,7 +156,9 @@ class _NamedSender:
             elif place.duplicate and len(sends) > 1:
                 await self._call(channel, [send])  # only this call reveals the original's log entry
             else:
-                self._task.oracle.sent(send, RecordReceipt(replace(whole, base_offset=place.offset, count=1), 0))
+                self._task.oracle.note_send_succeeded(
+                    send, RecordReceipt(replace(whole, base_offset=place.offset, count=1), 0)
+                )
                 del self.open[send.value]
                 self._done.append(send)
 
@@ -167,7 +169,7 @@ _Work = Callable[[SimChannel, Partition], Awaitable[None]]
 async def _call_repeatedly(
     task: Task, plan: StubClientPlan, channels: Sequence[SimChannel], works: Sequence[_Work]
 ) -> None:
-    while not task.stopping():
+    while not task.should_stop():
         channel = task.rng.choice(channels)
         partition = Partition(plan.topic, task.rng.randrange(plan.partitions))
         boot = channel.boot
@@ -202,7 +204,7 @@ class _ThinClient:
 
     async def _send_one(self, channel: SimChannel, partition: Partition) -> None:
         self._number += 1
-        send = self._oracle.sending(f"{self._task.name}:{self._number}".encode(), partition, self._plan.acks)
+        send = self._oracle.begin_send(f"{self._task.name}:{self._number}".encode(), partition, self._plan.acks)
         request = broker_pb2.ProduceRequest(
             topic=partition.topic,
             partition=partition.number,
@@ -213,9 +215,9 @@ class _ThinClient:
         try:
             answer = await channel.call(rpc_methods.PRODUCE, request, timeout_ms=self._plan.timeout_ms)
         except RaftmqError as error:
-            self._oracle.unsent(send, error)
+            self._oracle.note_send_failed(send, error)
         else:
-            self._oracle.sent(
+            self._oracle.note_send_succeeded(
                 send, RecordReceipt(protobuf_conversion.receipt(answer.receipt, latency_us=0, attempts=1), 0)
             )
             entry = (partition, answer.receipt.leader_epoch, answer.receipt.log_index)
@@ -224,10 +226,10 @@ class _ThinClient:
 
     async def ask(self, channel: SimChannel, partition: Partition) -> None:
         """Request the end offset of the partition. The read is linearizable on any node."""
-        since = self._oracle.asking()
+        since = self._oracle.begin_offsets_request()
         request = broker_pb2.ListOffsetsRequest(topic=partition.topic, partitions=[partition.number])
         answer = await channel.call(rpc_methods.LIST_OFFSETS, request, timeout_ms=self._plan.timeout_ms)
-        self._oracle.bounds(since, partition.topic, [protobuf_conversion.offsets(answer.partitions[0])])
+        self._oracle.note_bounds(since, partition.topic, [protobuf_conversion.offsets(answer.partitions[0])])
 
     async def fetch(self, channel: SimChannel, partition: Partition) -> None:
         """Fetch from one of the last 20 acknowledged offsets, or from the end.
@@ -238,7 +240,7 @@ class _ThinClient:
         end = self._oracle.ends.get(partition, 0)
         offset = self._task.rng.randint(max(0, end - 20), end)
         least = end if self._task.rng.random() < 0.5 else 0
-        since = self._oracle.asking()
+        since = self._oracle.begin_offsets_request()
         request = broker_pb2.FetchRequest(
             topic=partition.topic,
             partition=partition.number,
@@ -257,12 +259,12 @@ class _ThinClient:
                 f"{partition}: cannot read offset {offset}, although records below {end} were acknowledged: {error}"
             ) from error
         bounds = PartitionOffsets(partition.number, answer.log_start_offset, answer.high_watermark, 0)
-        self._oracle.bounds(since, partition.topic, [bounds], least)
+        self._oracle.note_bounds(since, partition.topic, [bounds], least)
         for stored in answer.batches:
             for position, record in enumerate(decode_records(stored.header, stored.records)):
                 at = stored.base_offset + position
                 consumed = ConsumedRecord(partition.topic, partition.number, at, None, record.value, (), None, 0, 0)
-                self._oracle.polled(self._task.name, partition, at, consumed)
+                self._oracle.note_polled(self._task.name, partition, at, consumed)
 
 
 # The publishers' own bindings last for the whole run, so every node, even a restarted or lagging one, must route a
@@ -279,7 +281,7 @@ async def publish(task: Task, plan: StubClientPlan, topics: Mapping[str, int]) -
     """Set up the exchanges and bindings, then publish records one at a time, retrying each until it is acknowledged."""
     await _bind(task, sorted(topics))
     number = 0
-    while not task.stopping():
+    while not task.should_stop():
         number += 1
         message_id = f"{task.name}:{number}"
         topic = task.rng.choice(sorted(topics))
@@ -299,11 +301,11 @@ async def _bind(task: Task, topics: Sequence[str]) -> None:
             await exchanges.bind(INNER, topic=topic, routing_key=topic)
             await exchanges.bind(ENTRY, to_exchange=INNER, routing_key=f"{topic}.#")
 
-    await until_done(attempt)
+    await retry_until_done(attempt)
 
 
 async def _send(task: Task, plan: StubClientPlan, partition: Partition, message_id: str) -> None:
-    send = task.oracle.sending(message_id.encode(), partition, plan.acks)
+    send = task.oracle.begin_send(message_id.encode(), partition, plan.acks)
     worst: RaftmqError | None = None
     while send.answer is not Answer.OK:
         try:
@@ -321,8 +323,8 @@ async def _send(task: Task, plan: StubClientPlan, partition: Partition, message_
         except RaftmqError as error:
             task.oracle.counts[f"published {error.reason}"] += 1
             worst = error if worst is None or error.outcome is not Outcome.NOT_APPLIED else worst
-            if task.stopping():
-                task.oracle.unsent(send, worst)
+            if task.should_stop():
+                task.oracle.note_send_failed(send, worst)
                 return
             await asyncio.sleep(task.rng.expovariate(1.0) * plan.pause_ms / 1000)
             continue
@@ -330,14 +332,14 @@ async def _send(task: Task, plan: StubClientPlan, partition: Partition, message_
         [receipt] = reached.receipts
         assert (receipt.topic, receipt.partition) == partition, f"{message_id} for {partition} went to {receipt}"
         task.oracle.counts["records published"] += 1
-        task.oracle.sent(send, RecordReceipt(receipt, 0))
+        task.oracle.note_send_succeeded(send, RecordReceipt(receipt, 0))
 
 
 async def churn_bindings(task: Task, topics: Sequence[str], pause_ms: float) -> None:
     """Keep declaring, binding, unbinding and deleting exchanges that no record is routed to, as background noise."""
     exchanges = task.client.exchanges
     rng = task.rng
-    while not task.stopping():
+    while not task.should_stop():
         name = rng.choice(NOISE)
         topic = rng.choice(topics)
         try:

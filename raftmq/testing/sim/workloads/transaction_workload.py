@@ -11,10 +11,10 @@ from raftmq.core.metadata.topics import GROUPS_TOPIC, TRANSACTIONS_TOPIC
 from raftmq.core.partition.state_machine import PartitionMachine
 from raftmq.core.transactions.state_machine import TransactionsMachine
 from raftmq.errors import RaftmqError
-from raftmq.testing.sim.models.client_history import Partition, named
+from raftmq.testing.sim.models.client_history import Partition, partition_name
 from raftmq.testing.sim.models.transaction_history import TransactionHistory
 from raftmq.testing.sim.scenarios.transaction_scenario import ORDERS, TransactionPlan, UserLife
-from raftmq.testing.sim.workloads.read_committed import WAYS, Found, ReadMode, follow, read_whole
+from raftmq.testing.sim.workloads.read_committed import WAYS, FoundRecord, ReadMode, read_continuously, read_whole
 from raftmq.testing.sim.workloads.transactional_producers import User
 from raftmq.testing.sim.workloads.transactional_workers import Biller, create_queue
 from raftmq.testing.sim.workloads.workload import Task
@@ -40,7 +40,9 @@ class TransactionWorkload:
         self._users: list[User] = []
         self._reading: list[tuple[Process, Task, asyncio.Task[None]]] = []
         self._partitions = [Partition(ORDERS, number) for number in range(cluster.plan.topics[ORDERS])]
-        oracle.record.sparse.update(oracle.record.partitions.of(named(partition)) for partition in self._partitions)
+        oracle.record.sparse.update(
+            oracle.record.partitions.number_for(partition_name(partition)) for partition in self._partitions
+        )
 
     # -- the run -----------------------------------------------------------------------------------------------------
 
@@ -63,7 +65,7 @@ class TransactionWorkload:
             rng = Random(f"reading {name} {self.cluster.plan.seed}")
             task = Task(name, client, self.cluster.checker.oracle, rng)
             pause_ms = 5 + self.cluster.plan.reader_pause_ms
-            reading = self.cluster.spawn(process, follow(task, self._channels(process), partition, pause_ms))
+            reading = self.cluster.spawn(process, read_continuously(task, self._channels(process), partition, pause_ms))
             self._reading.append((process, task, reading))
 
     def _channels(self, process: Process) -> list[SimChannel]:
@@ -79,11 +81,11 @@ class TransactionWorkload:
         user.start()
         after = self.cluster.agenda.after
         if life.nap[1]:
-            after(max(0, life.nap[0] - life.at), self._nap, user, life.nap[1])
+            after(max(0, life.nap[0] - life.at), self._pause_user, user, life.nap[1])
         if life.end != "stay":
             after(life.length, self._end, user)
 
-    def _nap(self, user: User, length: int) -> None:
+    def _pause_user(self, user: User, length: int) -> None:
         if not self.is_over and user.is_alive:
             self.history.counts["users stopped for a while"] += 1
             user.process.pause()
@@ -115,9 +117,9 @@ class TransactionWorkload:
         expect(
             limit, lambda: not any(user.is_alive for user in self._users), "the transactional producers did not finish"
         )
-        self.cluster.expect_well(limit, self.unsettled, "transactions do not end")
+        self.cluster.expect_well(limit, self.describe_unsettled, "transactions do not end")
         self._visit("u-last", sorted({life.id for life in self.plan.lives}), limit)
-        self.cluster.expect_well(limit, self.unsettled, "transactions do not end")
+        self.cluster.expect_well(limit, self.describe_unsettled, "transactions do not end")
         for process, task, _ in self._reading:
             process.post(task.end)
         expect(limit, lambda: all(reading.done() for *_, reading in self._reading), "the readers did not finish")
@@ -131,12 +133,12 @@ class TransactionWorkload:
 
     # -- the end -----------------------------------------------------------------------------------------------------
 
-    def unsettled(self) -> str:
+    def describe_unsettled(self) -> str:
         """Describe the transactions that are open or not yet reported to their partitions. Empty if there are none."""
-        image = self.cluster.assemblies[0].controller.image
+        image = self.cluster.node_cores[0].controller.image
         topics = [image.topics[name] for name in (ORDERS, TRANSACTIONS_TOPIC, GROUPS_TOPIC) if name in image.topics]
         for group in [partition.group for topic in topics for partition in topic.partitions]:
-            for node_core in self.cluster.assemblies:
+            for node_core in self.cluster.node_cores:
                 replica = node_core.replicas.group(group)
                 machine = None if replica is None else replica.machine
                 if isinstance(machine, PartitionMachine) and machine.last_stable_offset < machine.next_offset:
@@ -159,7 +161,7 @@ class TransactionWorkload:
         agree.
         """
         process = self.cluster.client_process("u-reads")
-        records_by_partition: dict[Partition, list[Found]] = {}
+        records_by_partition: dict[Partition, list[FoundRecord]] = {}
 
         async def read() -> None:
             channels = self._channels(process)
@@ -177,7 +179,7 @@ class TransactionWorkload:
             for partition, records in records_by_partition.items()
         }
 
-    async def _until_read(self, channel: SimChannel, partition: Partition, way: ReadMode) -> list[Found]:
+    async def _until_read(self, channel: SimChannel, partition: Partition, way: ReadMode) -> list[FoundRecord]:
         while True:
             try:
                 return await read_whole(channel, partition, way)

@@ -83,7 +83,7 @@ class User:
         return self.process.is_alive and self._work is not None and not self._work.done()
 
     def start(self) -> None:
-        self._work = self._cluster.spawn(self.process, self._live())
+        self._work = self._cluster.spawn(self.process, self._run_lifetime())
 
     def leave(self) -> None:
         """Ask the process to finish. Must be called on its loop."""
@@ -91,7 +91,7 @@ class User:
 
     # -- life --------------------------------------------------------------------------------------------------------
 
-    async def _live(self) -> None:
+    async def _run_lifetime(self) -> None:
         before: types_pb2.Transaction | None = None
         while not self.is_leaving:
             try:
@@ -146,7 +146,7 @@ class User:
             method, request = self._rng.choice(self._past)
             answer = await self._repeat(method, request)
             if isinstance(answer, transactions_pb2.EndTransactionResponse):
-                self._history.told(self.name, self.life.id, answer.producer_id, answer.producer_epoch)
+                self._history.note_producer_id(self.name, self.life.id, answer.producer_id, answer.producer_epoch)
 
     async def _begin(self, before: types_pb2.Transaction | None) -> types_pb2.Transaction:
         """Take over the transactional id.
@@ -158,26 +158,26 @@ class User:
         request.timeout.FromMilliseconds(self._plan.limit_ms)
         if before is not None and self._rng.random() < 0.7:
             request.producer_id, request.producer_epoch = before.producer_id, before.producer_epoch
-        claim = self._history.taking_over(self.life.id)
+        claim = self._history.note_takeover_started(self.life.id)
         self._is_sure = True
         if self._claim is not None and request.producer_id:
             claim.invoked = self._claim.invoked  # it keeps its producer id
         self._claim = claim
-        answer = await self._ask(rpc_methods.BEGIN_TRANSACTION, request)
+        answer = await self._call_any_node(rpc_methods.BEGIN_TRANSACTION, request)
         # With a producer id, the coordinator would recognize a repeated call.
         self._claim.may_come_again = not self._is_sure and not request.producer_id
-        self._history.took_over(self._claim, self.name, answer.producer_id, answer.producer_epoch)
-        return self._next(answer)
+        self._history.note_takeover_done(self._claim, self.name, answer.producer_id, answer.producer_epoch)
+        return self._begin_next_transaction(answer)
 
     def _expect_reason(self, error: FencedProducer) -> None:
         """Check that a FencedProducer error is explained by a timeout or by a takeover of the transactional id."""
         took_ms = (self._cluster.agenda.now - self._opened) / 1000
         if self._claim is not None and took_ms < self._plan.limit_ms / 2 and self._run.is_timely:
-            self._history.fenced(self._claim, self.name, error)
+            self._history.check_fencing(self._claim, self.name, error)
 
-    def _next(self, answer: Any) -> types_pb2.Transaction:
+    def _begin_next_transaction(self, answer: Any) -> types_pb2.Transaction:
         """Start a new transaction with the producer id and epoch from the coordinator's response, and return it."""
-        self._history.told(self.name, self.life.id, answer.producer_id, answer.producer_epoch)
+        self._history.note_producer_id(self.name, self.life.id, answer.producer_id, answer.producer_epoch)
         self._sequences = {}
         self._enlisted = set()
         self._is_sure = True
@@ -194,7 +194,7 @@ class User:
     def _unit(self, transaction: types_pb2.Transaction, how: str = "") -> Unit:
         name = f"{self.life.id} of {self.name}{how}"
         self._opened = self._cluster.agenda.now
-        return self._history.begins(name, transaction.producer_id, transaction.producer_epoch)
+        return self._history.begin_transaction(name, transaction.producer_id, transaction.producer_epoch)
 
     async def _transact(self, transaction: types_pb2.Transaction) -> types_pb2.Transaction:
         """Run one transaction and return the next. Raises the errors after which an application must reinitialize."""
@@ -205,8 +205,8 @@ class User:
         try:
             for _ in range(rng.randint(0, plan.writes) if within else 0):
                 partitions = rng.sample(within, rng.choice((1, 1, min(2, len(within)))))
-                await _all([self._write(unit, transaction, partition) for partition in partitions])
-            await self._work_besides(unit, transaction, within)
+                await _gather_all([self._write(unit, transaction, partition) for partition in partitions])
+            await self._add_other_work(unit, transaction, within)
             if rng.random() < 0.05:
                 await asyncio.sleep(plan.limit_ms * rng.uniform(0.5, 1.5) / 1000)
         except FencedProducer:
@@ -222,7 +222,7 @@ class User:
             return transaction  # in the older protocol, there is nothing to end
         return await self._end(unit, transaction, commit=rng.random() < plan.commits)
 
-    async def _work_besides(self, unit: Unit, transaction: types_pb2.Transaction, within: list[int]) -> None:
+    async def _add_other_work(self, unit: Unit, transaction: types_pb2.Transaction, within: list[int]) -> None:
         """Add work other than records to the transaction. Subclasses override this."""
 
     async def _write(self, unit: Unit, transaction: types_pb2.Transaction, partition: int) -> None:
@@ -252,19 +252,19 @@ class User:
             request.message_id = values[0].decode() if form == "named" else ""
         oracle = self._cluster.checker.oracle
         client = f"{unit.name} {form}" if form == "batch" else ""
-        sends = [oracle.sending(value, place, Acks.ALL, client) for value in values]
-        places = [self._history.sending(unit, send) for send in sends]
+        sends = [oracle.begin_send(value, place, Acks.ALL, client) for value in values]
+        places = [self._history.begin_send(unit, send) for send in sends]
         if self.life.keeps_epoch and partition not in self._enlisted:
             await self._enlist(transaction, partition)
         again = form != "plain"
         if again:
             self._remember(rpc_methods.PRODUCE, request)
-        answer = await self._ask(rpc_methods.PRODUCE, request, again=again, partition=partition)
+        answer = await self._call_any_node(rpc_methods.PRODUCE, request, again=again, partition=partition)
         if again and rng.random() < self._plan.repeats:
             await self._repeat(rpc_methods.PRODUCE, request, partition=partition)
         receipt = protobuf_conversion.receipt(answer.receipt, latency_us=0, attempts=1)
         for position, at in enumerate(places):
-            self._history.stored(unit, at, RecordReceipt(receipt, position))
+            self._history.note_stored(unit, at, RecordReceipt(receipt, position))
 
     def _value(self) -> bytes:
         self._number += 1
@@ -275,7 +275,7 @@ class User:
         request.transaction.CopyFrom(transaction)
         request.transaction.enlisted = False
         request.partitions.add(topic=ORDERS, partition=partition)
-        await self._ask(rpc_methods.ENLIST, request)
+        await self._call_any_node(rpc_methods.ENLIST, request)
         self._enlisted.add(partition)
 
     # -- its end -----------------------------------------------------------------------------------------------------
@@ -285,28 +285,28 @@ class User:
         keeps = self.life.keeps_epoch and self._is_sure
         request = transactions_pb2.EndTransactionRequest(transaction=transaction, commit=commit, keep_epoch=keeps)
         if commit:
-            self._history.committing(unit)
+            self._history.begin_commit(unit)
         self._remember(rpc_methods.END_TRANSACTION, request)
         try:
-            answer = await self._ask(rpc_methods.END_TRANSACTION, request)
+            answer = await self._call_any_node(rpc_methods.END_TRANSACTION, request)
         except TransactionAborted:
-            self._history.aborted(unit)
+            self._history.note_aborted(unit)
             raise
         except FencedProducer as error:
             if error.outcome is Outcome.NOT_APPLIED:
-                self._history.aborted(unit)
+                self._history.note_aborted(unit)
             raise
         except CallTimedOut:
             if not commit or self._rng.random() < 0.5:
                 raise
             return await self._abort_after_commit(unit, request)
-        (self._history.committed if commit else self._history.aborted)(unit)
+        (self._history.note_committed if commit else self._history.note_aborted)(unit)
         if self._rng.random() < self._plan.repeats:
             again = await self._repeat(rpc_methods.END_TRANSACTION, request)
             if again is not None:
-                self._history.told(self.name, self.life.id, again.producer_id, again.producer_epoch)
+                self._history.note_producer_id(self.name, self.life.id, again.producer_id, again.producer_epoch)
         if not keeps:
-            return self._next(answer)
+            return self._begin_next_transaction(answer)
         if not commit and answer.producer_epoch != transaction.producer_epoch:
             # Otherwise the next transaction would get this error, although it did not time out itself.
             raise FencedProducer("the coordinator had already aborted the transaction")
@@ -322,14 +322,14 @@ class User:
         self._history.counts["ends reversed"] += 1
         request = transactions_pb2.EndTransactionRequest(transaction=request.transaction)
         try:
-            answer = await self._ask(rpc_methods.END_TRANSACTION, request)
+            answer = await self._call_any_node(rpc_methods.END_TRANSACTION, request)
         except FencedProducer:
             raise
         except PreconditionFailed:
-            self._history.committed(unit)
+            self._history.note_committed(unit)
             raise
-        self._history.aborted(unit)
-        return self._next(answer)
+        self._history.note_aborted(unit)
+        return self._begin_next_transaction(answer)
 
     def _remember(self, method: AnyMethod, request: Any) -> None:
         if not self.life.keeps_epoch:
@@ -337,14 +337,16 @@ class User:
 
     # -- calls -------------------------------------------------------------------------------------------------------
 
-    def _doubt(self, partition: int | None) -> None:
+    def _note_in_doubt(self, partition: int | None) -> None:
         """Record that a call got no response and may be applied later. `partition` is set if the call was a write."""
         if partition is None:
             self._is_sure = False
         else:
             self._shunned.add(partition)
 
-    async def _ask(self, method: AnyMethod, request: Any, *, again: bool = True, partition: int | None = None) -> Any:
+    async def _call_any_node(
+        self, method: AnyMethod, request: Any, *, again: bool = True, partition: int | None = None
+    ) -> Any:
         """Call random nodes until one responds. If `again` is true, a call without a response may be retried.
 
         Raises the error of a rejection, with the combined outcome of all attempts, or CallTimedOut.
@@ -359,7 +361,7 @@ class User:
                 self._history.counts[f"transactions: {error.reason}"] += 1
                 is_doubtful |= error.outcome is not Outcome.NOT_APPLIED
                 if is_doubtful:
-                    self._doubt(partition)
+                    self._note_in_doubt(partition)
                 if isinstance(error, UnknownTransaction) or not (error.retriable or isinstance(error, NotFound)):
                     raise with_outcome(error, Outcome.UNKNOWN if is_doubtful else error.outcome) from None
                 if is_doubtful and not again:
@@ -376,11 +378,11 @@ class User:
             return await node.call(method, request, timeout_ms=self._plan.timeout_ms)
         except RaftmqError as error:
             if error.outcome is not Outcome.NOT_APPLIED:
-                self._doubt(partition)
+                self._note_in_doubt(partition)
             return None
 
 
-async def _all(works: list[Awaitable[None]]) -> None:
+async def _gather_all(works: list[Awaitable[None]]) -> None:
     """Wait for all calls to finish, and then raise the first error, if any."""
     ended = await asyncio.gather(*works, return_exceptions=True)
     for error in ended:

@@ -17,7 +17,7 @@ from raftmq.errors import RaftmqError
 from raftmq.testing.sim.models.client_history import Partition, Unit
 from raftmq.testing.sim.scenarios.transaction_scenario import BILLING, ORDERS
 from raftmq.testing.sim.workloads.transactional_producers import User
-from raftmq.testing.sim.workloads.workload import until_done
+from raftmq.testing.sim.workloads.workload import retry_until_done
 from raftmq.v1 import groups_pb2, queue_pb2, transactions_pb2, types_pb2
 
 if TYPE_CHECKING:
@@ -30,15 +30,15 @@ WORK_MS = 20
 async def create_queue(client: Client, lease_ms: int) -> None:
     """Create the queue, retrying until it succeeds. Its messages get 1,000 attempts, with a first backoff of 1 ms."""
     settings = QueueSettings(lease_ms=lease_ms, attempts_max=1_000, backoff_first_ms=1)
-    await until_done(client.__aenter__)
-    await until_done(lambda: client.queues.set_group(ORDERS, BILLING, settings))
+    await retry_until_done(client.__aenter__)
+    await retry_until_done(lambda: client.queues.set_group(ORDERS, BILLING, settings))
     await client.close()
 
 
 class Biller(User):
     """A transactional client that also acknowledges messages and commits an offset in most of its transactions."""
 
-    async def _work_besides(self, unit: Unit, transaction: types_pb2.Transaction, within: list[int]) -> None:
+    async def _add_other_work(self, unit: Unit, transaction: types_pb2.Transaction, within: list[int]) -> None:
         if not any(receipt is not None for _, receipt in unit.sends):
             return
         if self._rng.random() < 0.7:
@@ -63,7 +63,7 @@ class Biller(User):
         tokens = [message.token for message in messages]
         request = queue_pb2.AckRequest(topic=ORDERS, group=BILLING, tokens=tokens, transaction=transaction)
         self._remember(rpc_methods.ACK, request)
-        answer = await self._ask(rpc_methods.ACK, request)
+        answer = await self._call_any_node(rpc_methods.ACK, request)
         failed = {failure.position for failure in answer.failures}
         unit.acknowledged.update((place, True) for position, place in enumerate(places) if position not in failed)
         if self._rng.random() < self._plan.repeats:
@@ -97,11 +97,11 @@ class Biller(User):
         if self.life.keeps_epoch:
             enlist = transactions_pb2.EnlistRequest(transaction=transaction, groups=[group])
             enlist.transaction.enlisted = False
-            await self._ask(rpc_methods.ENLIST, enlist)
+            await self._call_any_node(rpc_methods.ENLIST, enlist)
         offset = self._history.new_offset()
         unit.offsets[offset] = False
         request = groups_pb2.CommitOffsetsRequest(group=group, transaction=transaction)
         request.offsets.add(topic=ORDERS, partition=0, offset=offset)
         self._remember(rpc_methods.COMMIT_OFFSETS, request)
-        await self._ask(rpc_methods.COMMIT_OFFSETS, request)
+        await self._call_any_node(rpc_methods.COMMIT_OFFSETS, request)
         unit.offsets[offset] = True

@@ -33,7 +33,7 @@ class Task:
     _is_over: bool = False
     _resting: dict[asyncio.Future[None], None] = field(default_factory=dict)
 
-    def stopping(self) -> bool:
+    def should_stop(self) -> bool:
         """Whether the run is over and the client should stop."""
         return self._is_over
 
@@ -85,7 +85,7 @@ Dress = Callable[[Random], dict[str, Any]]
 async def produce(task: Task, plan: ProducerPlan, dress: Dress = lambda rng: {}) -> None:
     """Send bursts of records until the run is over; then wait for every answer."""
     number = 0
-    while not task.stopping():
+    while not task.should_stop():
         try:
             async with task.client.producer(
                 plan.topic,
@@ -108,15 +108,17 @@ async def _bursts(task: Task, plan: ProducerPlan, producer: Producer, number: in
     rng = task.rng
     client = f"{task.name} from {number}"
     if plan.idempotent:
-        task.oracle.record.idempotent.add(task.oracle.record.clients.of(client))
-    while not task.stopping():
+        task.oracle.record.idempotent.add(task.oracle.record.clients.number_for(client))
+    while not task.should_stop():
         partition = Partition(plan.topic, rng.randrange(plan.partitions))
         for _ in range(rng.randint(1, plan.burst)):
             number += 1
             value = f"{task.name}:{number}".encode() + b"." * rng.choice((0, 0, 0, 200))
-            send = task.oracle.sending(value, partition, plan.acks, client)
+            send = task.oracle.begin_send(value, partition, plan.acks, client)
             enqueue = producer.enqueue(value, partition=partition.number, **dress(rng))
-            await track_send(enqueue, partial(task.oracle.sent, send), partial(task.oracle.unsent, send))
+            await track_send(
+                enqueue, partial(task.oracle.note_send_succeeded, send), partial(task.oracle.note_send_failed, send)
+            )
         await task.rest(rng.expovariate(1.0) * plan.pause_ms / 1000)
     return number
 
@@ -125,7 +127,7 @@ async def consume(task: Task, topic: str, partition: int, max_bytes: int, pause_
     """Consume a partition from its start, tracking the offset. `pause_ms` is the average time spent on a record."""
     expected = 0
     key = Partition(topic, partition)
-    while not task.stopping():
+    while not task.should_stop():
         try:
             async with task.client.consumer(
                 topic,
@@ -136,9 +138,9 @@ async def consume(task: Task, topic: str, partition: int, max_bytes: int, pause_
                 unavailable_timeout_ms=5_000,
             ) as consumer:
                 async for record in consumer:
-                    task.oracle.polled(task.name, key, expected, record)
+                    task.oracle.note_polled(task.name, key, expected, record)
                     expected = record.offset + 1
-                    if task.stopping():
+                    if task.should_stop():
                         return
                     if pause_ms:
                         await task.rest(task.rng.expovariate(1.0) * pause_ms / 1000)
@@ -153,11 +155,11 @@ async def consume(task: Task, topic: str, partition: int, max_bytes: int, pause_
 
 
 async def ask_bounds(task: Task, topic: str) -> None:
-    while not task.stopping():
-        since = task.oracle.asking()
+    while not task.should_stop():
+        since = task.oracle.begin_offsets_request()
         try:
             answers = await task.client.list_offsets(topic, timeout_ms=4_000)
-            task.oracle.bounds(since, topic, answers)
+            task.oracle.note_bounds(since, topic, answers)
         except RaftmqError as error:
             task.oracle.counts[f"bounds {error.reason}"] += 1
         await task.rest(task.rng.uniform(0.02, 0.4))
@@ -165,18 +167,18 @@ async def ask_bounds(task: Task, topic: str) -> None:
 
 async def churn_topics(task: Task, pause_ms: float) -> None:
     """Repeatedly create and delete topics with a few names."""
-    while not task.stopping():
+    while not task.should_stop():
         name = f"churn-{task.rng.randrange(3)}"
-        change = task.oracle.changing("create" if task.rng.random() < 0.6 else "delete", name)
+        change = task.oracle.begin_topic_change("create" if task.rng.random() < 0.6 else "delete", name)
         try:
             if change.action == "create":
                 topic = await task.client.admin.create_topic(name, partitions=task.rng.randint(1, 2), timeout_ms=6_000)
-                task.oracle.changed(change, topic.topic_id)
+                task.oracle.note_topic_changed(change, topic.topic_id)
             else:
                 await task.client.admin.delete_topic(name, timeout_ms=6_000)
-                task.oracle.changed(change)
+                task.oracle.note_topic_changed(change)
         except RaftmqError as error:
-            task.oracle.unchanged(change, error)
+            task.oracle.note_topic_change_failed(change, error)
         await task.rest(task.rng.uniform(0.2, 2.0) * pause_ms / 1000)
 
 
@@ -185,7 +187,7 @@ async def alter_topics(task: Task, topics: Sequence[str], pause_ms: float) -> No
 
     The windows are wide enough for every record of a run, so that nothing that clients were promised changes.
     """
-    while not task.stopping():
+    while not task.should_stop():
         name = task.rng.choice(topics)
         count = task.rng.choice((5_000, 10_000, 20_000))
         try:
@@ -224,10 +226,10 @@ async def create(task: Task, plan: Plan) -> None:
                 if error.reason != "ALREADY_EXISTS" and not created:
                     raise
 
-        await until_done(attempt)
+        await retry_until_done(attempt)
 
 
-async def until_done(attempt: Callable[[], Awaitable[object]]) -> None:
+async def retry_until_done(attempt: Callable[[], Awaitable[object]]) -> None:
     """Retry `attempt` for as long as its error is retriable or NotFound, which a lagging node may return."""
     while True:
         try:

@@ -8,7 +8,7 @@ from contextlib import contextmanager
 from random import Random
 from typing import Any
 
-from raftmq.client._net.connection import Address, ConnectionPool, Load, NodeChannel
+from raftmq.client._net.connection import Address, CallSize, ConnectionPool, NodeChannel
 from raftmq.client._net.receive_streams import ReceiveStreams
 from raftmq.client._produce.produce_stream import Abandon, Done
 from raftmq.client.client import Client
@@ -42,7 +42,7 @@ class SimChannel(NodeChannel):
         process = self._network.find(self._node)
         return 0 if process is None else process.info.boot
 
-    async def call(self, method: AnyMethod, request: Any, *, timeout_ms: int, load: Load | None = None) -> Any:
+    async def call(self, method: AnyMethod, request: Any, *, timeout_ms: int, load: CallSize | None = None) -> Any:
         """Send a request over the simulated network, and return the response. Latency does not depend on its size."""
         if self._receives is not None and method is rpc_methods.RECEIVE:
             with self._avoiding_failed_node():
@@ -63,7 +63,7 @@ class SimChannel(NodeChannel):
 
         return method.response.FromString(await self._exchange(serve, timeout_ms))
 
-    async def produce(self, request: Any, *, timeout_ms: int, load: Load | None = None) -> Any:
+    async def produce(self, request: Any, *, timeout_ms: int, load: CallSize | None = None) -> Any:
         """Send a produce request over the simulated network. Each is a separate call, so it may overtake an earlier
         one.
         """
@@ -123,7 +123,7 @@ class SimChannel(NodeChannel):
             if grpc_status.is_bare(error) or (
                 isinstance(error, Unavailable) and error.message.startswith("no connection")
             ):
-                self._failed()
+                self._note_failure()
             raise
 
     async def close(self) -> None:

@@ -208,7 +208,7 @@ class SimCluster:
         # The entries of AMQP and SQS clients contain random ids, on which no event depends.
         entries = () if self.plan.frozen_graphs else self.checker.histories.ends()
         for contents in (*entries, *self.checker.oracle.outcomes()):
-            self.trace.fold(contents)
+            self.trace.add_to_hash(contents)
         return self.trace.digest
 
     # -- looking -----------------------------------------------------------------------------------------------------
@@ -224,11 +224,11 @@ class SimCluster:
         return [process.driver for process in self.processes if process.driver is not None]
 
     @property
-    def assemblies(self) -> list[ObservedCore]:
+    def node_cores(self) -> list[ObservedCore]:
         """The broker instances (``NodeCore``) of the running nodes that have joined a cluster."""
         return [node.node_core for node in self.nodes.values() if node.node_core is not None]
 
-    def serving(self, group_id: int) -> list[SimNode]:
+    def serving_leaders(self, group_id: int) -> list[SimNode]:
         """Return the nodes that currently serve as the Raft group's leader, except paused ones."""
         return [
             node
@@ -242,11 +242,11 @@ class SimCluster:
 
     # -- watching ----------------------------------------------------------------------------------------------------
 
-    def turned(self, process: NodeProcess, groups: set[GroupId]) -> None:
+    def on_turn(self, process: NodeProcess, groups: set[GroupId]) -> None:
         self.check_loop(process)  # check this first, because an exception leaves inconsistent state
-        self.checker.turned(process, groups)
+        self.checker.on_turn(process, groups)
 
-    def failed(self, process: NodeProcess, error: BaseException) -> None:
+    def on_disk_failure(self, process: NodeProcess, error: BaseException) -> None:
         self.note(process.name, f"disk failed: {error}")
         self.agenda.after(0, self._end_failed, process)
 
@@ -264,9 +264,9 @@ class SimCluster:
             process.node.store.kill()
             process.node.boot()
 
-    def booted(self, process: NodeProcess) -> None:
+    def on_boot(self, process: NodeProcess) -> None:
         self.note(process.name, "boot" + (" SUSPECT" if process.node.store.identity.suspect else ""))
-        self.checker.booted(process)
+        self.checker.on_boot(process)
 
     def note(self, who: str, what: str) -> None:
         self.trace.note(self.agenda.now, who, what)
@@ -278,7 +278,7 @@ class SimCluster:
                 f"a callback in the simulated process {process.name} raised an exception"
             ) from process.loop.failures[0]
 
-    def arrives(self, source: NodeProcess, target: NodeProcess, channel: Channel, frame: Frame) -> Frame:
+    def trace_arrival(self, source: NodeProcess, target: NodeProcess, channel: Channel, frame: Frame) -> Frame:
         """Add an arriving peer message to the event trace and return it, serialized and parsed again if the scenario
         asks for that."""
         self.note(f"{source.name}>{target.number}", describe(channel, frame))
@@ -326,13 +326,15 @@ def describe(channel: Channel, frame: Frame) -> str:
     for addressed in frame.messages:
         message = addressed.message
         slots: tuple[str, ...] = type(message).__dict__["__slots__"]
-        fields = [f"{name}={_in_brief(value)}" for name in slots if (value := getattr(message, name)) is not None]
+        fields = [
+            f"{name}={_summarize_value(value)}" for name in slots if (value := getattr(message, name)) is not None
+        ]
         parts.append(f"g{addressed.group} {type(message).__name__} t{message.term} {' '.join(fields)}")
     parts += [f"g{notice.group} leader {notice.leader} t{notice.term} {notice.in_sync}" for notice in frame.notices]
     return "; ".join(parts)
 
 
-def _in_brief(value: object) -> object:
+def _summarize_value(value: object) -> object:
     if type(value) is ReplicaId:
         return _name(value)
     return len(value) if isinstance(value, tuple) else value

@@ -32,7 +32,7 @@ from raftmq.node.io_interfaces import (
 from raftmq.node.replica.io_rounds import ReadOrder, ReadResult, Round
 from raftmq.node.replica.manager import ReplicaManager
 from raftmq.testing.sim.world.event_loop import Handle
-from raftmq.testing.sim.world.process import between
+from raftmq.testing.sim.world.process import random_between
 
 T = TypeVar("T")
 
@@ -122,7 +122,7 @@ class SimDriver:
             else:
                 self._process.post(lambda: None if answer.done() else answer.set_result(result))
 
-        self._on_thread(between(self._rng, self._speed.read), read)
+        self._on_thread(random_between(self._rng, self._speed.read), read)
         read_back: T = await answer
         return read_back
 
@@ -137,7 +137,7 @@ class SimDriver:
             self._queue.append(made)
             self._next()
         for order in reads:
-            self._on_thread(between(self._rng, self._speed.read), self._read, order)
+            self._on_thread(random_between(self._rng, self._speed.read), self._read, order)
         self.rearm()
 
     def rearm(self) -> None:
@@ -159,9 +159,9 @@ class SimDriver:
         if not self._round_due:
             self.rearm()
 
-    def _persisted(self, rounds: list[Round]) -> None:
+    def _on_persisted(self, rounds: list[Round]) -> None:
         for done in rounds:
-            self._replicas.persisted(done)
+            self._replicas.on_persisted(done)
 
     def _unless_stopped(self, call: Callable[..., None], *args: object) -> None:
         if not self._stopped:
@@ -184,7 +184,7 @@ class SimDriver:
             self._is_busy = True
             rounds = self._queue
             self._queue = []
-            self._on_thread(between(self._rng, HANDOVER_MICROS), self._write, rounds)
+            self._on_thread(random_between(self._rng, HANDOVER_MICROS), self._write, rounds)
 
     def _write(self, rounds: list[Round]) -> None:
         rounds += self._queue  # take everything that was queued before the storage thread started
@@ -204,9 +204,9 @@ class SimDriver:
             if self.trap("written"):
                 return
             if any(io_round.must_sync for io_round in rounds):
-                self._on_thread(between(self._rng, self._speed.sync), self._sync, rounds)
+                self._on_thread(random_between(self._rng, self._speed.sync), self._sync, rounds)
             else:
-                self._done(rounds)
+                self._on_write_done(rounds)
 
     def _sync(self, rounds: list[Round]) -> None:
         if self._speed.hung:
@@ -225,7 +225,7 @@ class SimDriver:
             return
         self._unsettled += 1
         self._on_thread(SETTLE_MICROS, self._settle, self._unsettled)
-        self._done(rounds)
+        self._on_write_done(rounds)
 
     def _settle(self, number: int) -> None:
         if number == self._unsettled and not self._is_busy and not self._stopped:
@@ -234,9 +234,9 @@ class SimDriver:
             except StorageError as error:
                 self._process.post(self._fail, error)
 
-    def _done(self, rounds: list[Round]) -> None:
+    def _on_write_done(self, rounds: list[Round]) -> None:
         self._is_busy = False
-        self._process.post(self._unless_stopped, self._persisted, rounds)
+        self._process.post(self._unless_stopped, self._on_persisted, rounds)
         self._next()
 
     def _read(self, order: ReadOrder) -> None:

@@ -47,7 +47,7 @@ class Handle:
 
 
 @contextmanager
-def own_loops() -> Iterator[None]:
+def simulated_loops() -> Iterator[None]:
     """Provide a context in which simulated loops can run.
 
     Each loop installs itself as the running loop, and the original is restored on exit. This happens once for thousands
@@ -93,7 +93,7 @@ class SimLoop(asyncio.AbstractEventLoop):
     # -- the world's side --------------------------------------------------------------------------------------------
 
     def run(self) -> None:
-        """Run ready callbacks until none are left. Must be called inside ``own_loops``."""
+        """Run ready callbacks until none are left. Must be called inside ``simulated_loops``."""
         _set_running_loop(self)
         self._is_running = True
         try:
@@ -127,7 +127,7 @@ class SimLoop(asyncio.AbstractEventLoop):
 
     def close(self) -> None:
         """End the remaining tasks after the run, because abandoned coroutines warn when they are collected."""
-        with own_loops():
+        with simulated_loops():
             _set_running_loop(self)
             for _ in range(10):
                 tasks = asyncio.all_tasks(self)

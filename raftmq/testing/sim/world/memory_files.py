@@ -69,13 +69,13 @@ class MemoryFiles:
         for name in sorted(self._files.keys() | self._durable_names.keys()):
             file = self._rng.choice((self._files, self._durable_names)).get(name)
             if file is not None:
-                file.content = file.durable = self._torn(file)
+                file.content = file.durable = self._torn_content(file)
                 file.clean = len(file.content)
                 survivors[name] = file
         self._files = survivors
         self._durable_names = survivors.copy()
 
-    def _torn(self, file: _File) -> bytes:
+    def _torn_content(self, file: _File) -> bytes:
         new = file.content
         old = file.durable
         step = self._sector_bytes

@@ -39,9 +39,9 @@ from raftmq.node.io_interfaces import (
     TruncateFrom,
     WriteOp,
 )
-from raftmq.node.storage.integrity_checks import checked, decode_entry
+from raftmq.node.storage.integrity_checks import decode_entry, verify_entries
 from raftmq.node.storage.keys import node_key
-from raftmq.node.storage.lost_write_detection import first_mark, loss, next_boot, suspect
+from raftmq.node.storage.lost_write_detection import detect_loss, first_mark, mark_suspect, next_boot
 from raftmq.node.storage.row_codec import DiskIdentity
 from raftmq.node.storage.segments.tail_sizes import TailSizes
 from raftmq.node.storage.sync_checkpoint import MarkerRecord
@@ -249,12 +249,12 @@ class MemoryStore:
 
     def _boot(self, before: DiskIdentity) -> None:
         mark = self._disk.mark
-        self.suspect_reason = loss(mark, before.boot_count, self._disk.sequence)
+        self.suspect_reason = detect_loss(mark, before.boot_count, self._disk.sequence)
         """A readable reason why this open found the disk suspect, or None."""
         disk = replace(before, boot_count=next_boot(mark, before.boot_count))
         ops: list[WriteOp | DiskIdentity] = []
         if self.suspect_reason is not None:
-            suspicion = suspect(self.replicas(), mark, before.lost)
+            suspicion = mark_suspect(self.replicas(), mark, before.lost)
             disk = replace(disk, lost=suspicion.lost)
             ops.extend(PutReplica(row) for row in suspicion.rows)
         ops.append(disk)
@@ -327,19 +327,19 @@ class MemoryStore:
         self._failure = "the power was cut"
 
     @property
-    def unsynced(self) -> int:
+    def unsynced_batches(self) -> int:
         """The number of batches that were written but not synced."""
         return len(self._disk.journal) - self._disk.synced
 
     @property
-    def losable(self) -> int:
+    def max_losable_batches(self) -> int:
         """Maximum number of already synced write batches that ``crash`` can discard, to simulate a disk that ignores
         fsync.
         """
         return self._disk.synced
 
     @property
-    def unmarked(self) -> int:
+    def batches_after_checkpoint(self) -> int:
         """Number of synced batches that are newer than the sync checkpoint, the file that records the last synced
         write. Their loss cannot be detected.
         """
@@ -367,7 +367,7 @@ class MemoryStore:
     def scan_headers(self, generation: Generation, first: LogIndex) -> Iterator[LogEntry]:
         log = self._log(generation)
         entries = self._readable(generation, log.entries[log.position(first) :])
-        return checked(generation, first, (replace(e, payload=b"") if e.payload else e for e in entries))
+        return verify_entries(generation, first, (replace(e, payload=b"") if e.payload else e for e in entries))
 
     def read_entries(self, generation: Generation, first: LogIndex, last: LogIndex, max_bytes: int) -> list[LogEntry]:
         log = self._log(generation)
@@ -377,7 +377,7 @@ class MemoryStore:
         size = 0
         start = log.position(first)
         stop = log.position(LogIndex(last + 1))
-        for entry in checked(
+        for entry in verify_entries(
             generation, first, self._readable(generation, self._as_read(generation, log.entries[start:stop]))
         ):
             size += entry.size
@@ -399,7 +399,7 @@ class MemoryStore:
             entries.append(entry)
             if (max_bytes := max_bytes - entry.size) <= 0:
                 break
-        return list(checked(generation, None, entries))
+        return list(verify_entries(generation, None, entries))
 
     def read_batches(self, generation: Generation, offset: Offset, end: Offset, max_bytes: int) -> list[BatchRow]:
         log = self._log(generation)
@@ -485,11 +485,11 @@ class MemoryStore:
         rows = self._image.states.get(generation, {})
         return [rows.get((kind, key)) for key in keys]
 
-    def held(self, generation: Generation, begin: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
+    def scan_compacted(self, generation: Generation, begin: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
         self.check()
         return iter(self._image.held.get(generation, NOTHING_HELD).range(begin, end))
 
-    def held_values(self, generation: Generation, keys: Sequence[bytes]) -> list[bytes | None]:
+    def compacted_values(self, generation: Generation, keys: Sequence[bytes]) -> list[bytes | None]:
         self.check()
         values = self._image.held.get(generation, NOTHING_HELD).values
         return [values.get(key) for key in keys]
@@ -516,7 +516,7 @@ class MemoryStore:
                     self._groups = max(self._groups, row.group + 1)
                 case PutEntries(generation, entries) if entries:
                     self._term = max(self._term, entries[-1].term)
-                    self.tail_sizes.appended(
+                    self.tail_sizes.note_appended(
                         generation, sum(len(stored.row) + len(stored.payload) for stored in entries)
                     )
                     if self._disk.damaged:  # the damage was to earlier entries at these indexes
@@ -573,10 +573,10 @@ class MemoryStore:
             self._disk.mark = self._pending._replace(term=self._term, groups=self._groups)
             self._pending = None
 
-    def suspect_all(self, term: Term, boot_count: BootCount, ops: Sequence[PutNode]) -> None:
+    def mark_all_suspect(self, term: Term, boot_count: BootCount, ops: Sequence[PutNode]) -> None:
         self.check()
         before = self._image.disk
-        suspicion = suspect(self.replicas(), None, before.lost, term)
+        suspicion = mark_suspect(self.replicas(), None, before.lost, term)
         disk = replace(before, boot_count=BootCount(max(boot_count, before.boot_count)), lost=suspicion.lost)
         self._append([*(PutReplica(row) for row in suspicion.rows), *ops, disk])
         self._disk.synced = len(self._disk.journal)

@@ -30,7 +30,7 @@ from raftmq.errors import Outcome, RaftmqError, Unavailable
 from raftmq.node.io_interfaces import Frame
 from raftmq.node.transport.route_table import DIRECT, Path
 from raftmq.testing.sim.world.event_loop import Handle
-from raftmq.testing.sim.world.process import Process, between
+from raftmq.testing.sim.world.process import Process, random_between
 
 if TYPE_CHECKING:
     import asyncio
@@ -71,7 +71,7 @@ class NetworkConditions:
         return bool(self.lost or self.doubled or self.overtaken or self.stale)
 
     @property
-    def goes_wrong(self) -> bool:
+    def has_faults(self) -> bool:
         return self.is_unruly or bool(self.call_loss)
 
     def __str__(self) -> str:
@@ -79,7 +79,7 @@ class NetworkConditions:
         shares = [f"{name} {share:.0%}" for name, share in odds.items() if share]
         return f"messages between nodes: {', '.join(shares) or 'none lost'}; calls lost: {self.call_loss:.0%}"
 
-    def calm(self) -> None:
+    def disable_faults(self) -> None:
         """Turn off all random message faults."""
         self.call_loss = self.lost = self.doubled = self.overtaken = self.stale = 0.0
 
@@ -171,7 +171,7 @@ class Network:
         for source, target in sorted(self._cuts):
             self.heal(source, target)
         for call in list(self.unanswered):
-            call.broken()
+            call.reset_connection()
 
     def is_cut(self, source: int, target: int, path: Path = DIRECT) -> Cut | None:
         """Return the first obstacle on the way. A dead relay refuses connections, and a paused one is silent."""
@@ -201,7 +201,7 @@ class Network:
         stream.has_timed_out = True
         self._end(stream)
 
-    def died(self, process: NodeProcess, silently: bool) -> None:
+    def on_process_died(self, process: NodeProcess, silently: bool) -> None:
         """Handle the death of `process`, which breaks its connections.
 
         Its peers notice by a reset or, if `silently` (the machine is gone too), by keepalive.
@@ -215,7 +215,7 @@ class Network:
                 elif source == process.number:
                     streams.remove(stream)  # its earlier frames are still in flight, and it need not be notified
 
-    def stopped(self, process: NodeProcess) -> None:
+    def on_process_paused(self, process: NodeProcess) -> None:
         """Handle a paused process: schedule the streams to it to break when their keepalive expires."""
         for (_, target), streams in sorted(self._streams.items()):
             for stream in streams:
@@ -230,22 +230,22 @@ class Network:
 
     def delay(self) -> int:
         """Draw the one-way latency of a message."""
-        return between(self._rng, self.conditions.latency)
+        return random_between(self._rng, self.conditions.latency)
 
-    def later(self, call: Callable[..., None], *arguments: object) -> None:
+    def after_latency(self, call: Callable[..., None], *arguments: object) -> None:
         """Schedule a call after a one-way latency."""
         self._agenda.after(self.delay(), call, *arguments)
 
     def dial(self, dialer: Dialer, attempt: int) -> None:
-        self.later(self._dialled, dialer, attempt)
+        self.after_latency(self._on_dial_arrived, dialer, attempt)
 
-    def _dialled(self, dialer: Dialer, attempt: int) -> None:
+    def _on_dial_arrived(self, dialer: Dialer, attempt: int) -> None:
         how = self.is_cut(dialer.source.number, dialer.node, dialer.path)
         if how in SILENT:
             return  # the dialer times out
         process = self.find(dialer.node)
         if how is Cut.REFUSE or process is None or not process.listens_at(dialer.port):
-            self.later(dialer.source.post, dialer.refused, attempt)
+            self.after_latency(dialer.source.post, dialer.on_refused, attempt)
         else:
             process.post(self._handle_hello, dialer, attempt, process)
 
@@ -253,15 +253,15 @@ class Network:
         """Accept or refuse the handshake of a new peer stream. This runs on the target node's event loop."""
         stream = Stream(dialer, process, dialer.path)
         if process.node_core is not None and dialer.source.is_alive and process.accept(stream):
-            self.later(self._answered, dialer, attempt, stream)
+            self.after_latency(self._on_dial_answered, dialer, attempt, stream)
         else:
-            self.later(dialer.source.post, dialer.refused, attempt)
+            self.after_latency(dialer.source.post, dialer.on_refused, attempt)
 
-    def _answered(self, dialer: Dialer, attempt: int, stream: Stream) -> None:
+    def _on_dial_answered(self, dialer: Dialer, attempt: int, stream: Stream) -> None:
         if not self.is_cut(*stream.link, stream.path) and stream.target.is_alive:
-            dialer.source.post(dialer.accepted, attempt, stream)
+            dialer.source.post(dialer.on_accepted, attempt, stream)
 
-    def opened(self, stream: Stream) -> None:
+    def on_stream_opened(self, stream: Stream) -> None:
         self._streams.setdefault(stream.link, []).append(stream)
         if not stream.target.is_alive:
             self.end(stream)
@@ -280,7 +280,7 @@ class Network:
 
     def send_offer(self, stream: Stream) -> None:
         if self.has_relays:
-            self.later(self._offer_arrived, stream)
+            self.after_latency(self._offer_arrived, stream)
 
     def _offer_arrived(self, stream: Stream) -> None:
         """Deliver the newest offer, so that offers keep their order."""
@@ -289,7 +289,7 @@ class Network:
 
     def end(self, stream: Stream) -> None:
         """Break the connection. Its dialer notices after a one-way latency."""
-        self.later(self._end, stream)
+        self.after_latency(self._end, stream)
 
     def _end(self, stream: Stream) -> None:
         if stream.is_open:
@@ -299,10 +299,10 @@ class Network:
                 streams.remove(stream)
             if stream.held:
                 self._limbo.setdefault(stream.link, []).append(stream)
-            stream.dialer.source.post(stream.dialer.ended, stream)
+            stream.dialer.source.post(stream.dialer.on_stream_ended, stream)
 
     def send(self, stream: Stream, frame: Frame) -> None:
-        self._cluster.checker.sent(stream.dialer.source, frame)
+        self._cluster.checker.on_send(stream.dialer.source, frame)
         if self.conditions.is_unruly:
             self._send_unruly(stream, frame)
         else:
@@ -311,7 +311,7 @@ class Network:
     def _send(self, stream: Stream, frame: Frame) -> None:
         arrival = max(stream.last_arrival, self._agenda.now + self.delay() * (len(stream.path) + 1))
         stream.last_arrival = arrival
-        self._agenda.after(arrival - self._agenda.now, self._arrived, stream, frame)
+        self._agenda.after(arrival - self._agenda.now, self._on_frame_arrived, stream, frame)
 
     def _send_unruly(self, stream: Stream, frame: Frame) -> None:
         rng = self._rng
@@ -326,13 +326,13 @@ class Network:
             if rng.random() < conditions.lost:
                 continue
             if rng.random() < conditions.doubled:
-                self.later(self._arrived, stream, part)
+                self.after_latency(self._on_frame_arrived, stream, part)
             if rng.random() < conditions.overtaken:
-                self._agenda.after(self.delay() + rng.randint(0, 20_000), self._arrived, stream, part)
+                self._agenda.after(self.delay() + rng.randint(0, 20_000), self._on_frame_arrived, stream, part)
             else:
                 self._send(stream, part)
 
-    def _arrived(self, stream: Stream, frame: Frame) -> None:
+    def _on_frame_arrived(self, stream: Stream, frame: Frame) -> None:
         if stream.is_broken:
             return
         how = self.is_cut(*stream.link, stream.path)
@@ -344,7 +344,7 @@ class Network:
                 self._agenda.after(self._rng.randint(*KEEPALIVE_MICROS), self._time_out, stream)
         elif how is Cut.HOLD or stream.held:
             stream.held.append(frame)
-        elif how is None and stream.target.takes(stream):
+        elif how is None and stream.target.is_current_connection(stream):
             self._deliver(stream, frame)
         elif how is None and stream is stream.dialer.stream:
             self.end(stream)  # A late hello has replaced it, and the listener says so.
@@ -357,18 +357,18 @@ class Network:
         target = stream.target
         if target.is_alive:
             self.delivered += 1
-            frame = self._cluster.arrives(stream.dialer.source, target, stream.dialer.channel, frame)
+            frame = self._cluster.trace_arrival(stream.dialer.source, target, stream.dialer.channel, frame)
             target.post(target.core.gate.on_frame, stream.dialer.source.info, frame)
 
     def probe(self, dialer: Dialer) -> None:
         """Check whether the peer's process is gone. Only a refused connection proves it; see
         ``transport.liveness_probe``."""
-        self._agenda.after(2 * self.delay(), self._probed, dialer)
+        self._agenda.after(2 * self.delay(), self._answer_probe, dialer)
 
-    def _probed(self, dialer: Dialer) -> None:
+    def _answer_probe(self, dialer: Dialer) -> None:
         how = self._cuts.get((dialer.source.number, dialer.node))
         gone = how is Cut.REFUSE or (how is None and self.find(dialer.node) is None)
-        dialer.source.post(dialer.probed, gone)
+        dialer.source.post(dialer.on_probe_result, gone)
 
     # -- calls -------------------------------------------------------------------------------------------------------
 
@@ -421,11 +421,11 @@ class Call:
         if cut in SILENT and self._rng.random() < 0.5:
             # The connection is known to be dead already.
             delay = min(CONNECT_MICROS, int(self._timeout_s * 900_000))
-            self._agenda.after(delay, self._source.post, self._end, self._unconnected())
+            self._agenda.after(delay, self._source.post, self._end, self._no_connection_error())
         elif not self._is_lost() and cut not in SILENT:
-            self._network.later(self._arrive)
+            self._network.after_latency(self._arrive)
         else:
-            self.lost()
+            self.lose_message()
         if self._network.has_relays and self._network.find(self._source.number) is self._source:
             self._schedule_ping()
         try:
@@ -435,7 +435,7 @@ class Call:
             self._network.unanswered.pop(self, None)
             if self._task is not None and not self._task.done():
                 # The stream is reset, and the other side's handler cancelled.
-                self._network.later(self._cancel)
+                self._network.after_latency(self._cancel)
 
     def _schedule_ping(self) -> None:
         self._agenda.after(self._rng.randint(*KEEPALIVE_MICROS), self._ping)
@@ -452,7 +452,7 @@ class Call:
     def _is_lost(self) -> bool:
         return self._rng.random() < self._network.conditions.call_loss
 
-    def lost(self) -> None:
+    def lose_message(self) -> None:
         """Lose the request or its response. The caller notices only at its deadline, or when all links are healed."""
         if not self._answer.done():
             self._network.unanswered[self] = None
@@ -466,16 +466,16 @@ class Call:
         else:
             self._answer.set_result(result)
 
-    def _unconnected(self) -> RaftmqError:
+    def _no_connection_error(self) -> RaftmqError:
         return Unavailable(f"no connection to node {self._node}", outcome=Outcome.NOT_APPLIED)
 
     def _arrive(self) -> None:
         cut = self._network.is_cut(*self._link)
         process = self._network.find(self._node)
         if cut in SILENT:
-            self.lost()
+            self.lose_message()
         elif cut is Cut.REFUSE or process is None:
-            self._network.later(self._source.post, self._end, self._unconnected())
+            self._network.after_latency(self._source.post, self._end, self._no_connection_error())
         else:
             self._network.delivered += 1
             self._target = process
@@ -508,23 +508,23 @@ class Call:
 
     def _reply(self, result: bytes | RaftmqError) -> None:
         if self._is_lost():
-            self.lost()
+            self.lose_message()
         else:
-            self._network.later(self._returned, result)
+            self._network.after_latency(self._return_result, result)
 
-    def _returned(self, result: bytes | RaftmqError) -> None:
+    def _return_result(self, result: bytes | RaftmqError) -> None:
         if self._network.is_cut(*self._link) is None:
             self._network.delivered += 1
             self._source.post(self._end, result)
         else:
-            self.lost()
+            self.lose_message()
 
-    def broken(self) -> None:
+    def reset_connection(self) -> None:
         """Reset the call's connection, because the serving process died or the network was healed after losing the
         call.
         """
         if self._network.is_cut(*self._link) is None:
             reset = grpc_status.decode("UNAVAILABLE", "the connection was reset", ())
-            self._network.later(self._source.post, self._end, reset)
+            self._network.after_latency(self._source.post, self._end, reset)
         else:
-            self.lost()
+            self.lose_message()

@@ -19,7 +19,7 @@ from raftmq.common.auth.principals import ANONYMOUS
 from raftmq.common.ids import BootCount, Generation, GroupId, LogIndex, NodeId, ReplicaId, StoreId, Term
 from raftmq.config import NodeConfig
 from raftmq.core.metadata.nodes import was_removed
-from raftmq.core.raft.membership import halves, majority
+from raftmq.core.raft.membership import majority, voter_sets
 from raftmq.core.records.log_entry import LogEntry
 from raftmq.core.transactions.transaction import Transaction
 from raftmq.errors import NotReady, Unavailable
@@ -29,8 +29,8 @@ from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
 from raftmq.node.broker.dispatch.overload import work_class_of
 from raftmq.node.broker.dispatch.streaming_rpc import Send
 from raftmq.node.broker.security.quotas import Allowance
-from raftmq.node.controller.cluster_bootstrap import empty_answer, join, known_formation
-from raftmq.node.controller.disk_rollback_detection import HistoryLost, lost_history, regain
+from raftmq.node.controller.cluster_bootstrap import empty_identify_response, join, known_formation
+from raftmq.node.controller.disk_rollback_detection import HistoryLost, prepare_rejoin, rollback_reason
 from raftmq.node.io_interfaces import Channel, PeerInfo, ReplicaRow, StorageError
 from raftmq.node.net.interceptor import CallCounts
 from raftmq.node.replica.replica import Replica
@@ -79,19 +79,19 @@ class ObservedCore(NodeCore):
         super().__init__(*args, **kwargs)
         self.client_flow = Flow(self.scheduler, "simulated", "grpc")
         """The flow of all simulated gRPC calls, which have no connections."""
-        tell = self.transactions._tell
+        tell = self.transactions._start_sending_markers
         self.end_part = self._ends._end
 
-        def ending(message: transactions_pb2.TransactionEnd, timeout_ms: int) -> Any:
+        def observe_end(message: transactions_pb2.TransactionEnd, timeout_ms: int) -> Any:
             self.told(message)
             return self.end_part(message, timeout_ms)
 
-        def telling(at: GroupId, name: str, transaction: Transaction) -> Any:
+        def observe_decision(at: GroupId, name: str, transaction: Transaction) -> Any:
             self.decided(at)
             return tell(at, name, transaction)
 
-        self.transactions._tell = telling  # type: ignore[method-assign]
-        self._ends._end = ending  # type: ignore[method-assign]
+        self.transactions._start_sending_markers = observe_decision  # type: ignore[method-assign]
+        self._ends._end = observe_end  # type: ignore[method-assign]
 
     def _build_events(self, config: NodeConfig, links: peers.Links) -> NodeEvents:
         return _ObservedEvents(self, config, links)
@@ -110,12 +110,12 @@ class _ObservedEvents(NodeEvents):
         super().__init__(core, config, links)
         self._core = core
 
-    def group_progressed(self, replica: Replica) -> None:
-        super().group_progressed(replica)
+    def on_group_progressed(self, replica: Replica) -> None:
+        super().on_group_progressed(replica)
         self._core.touched.add(replica.id)
 
-    def replica_started_over(self, group: GroupId, reason: str) -> None:
-        super().replica_started_over(group, reason)
+    def on_replica_started_over(self, group: GroupId, reason: str) -> None:
+        super().on_replica_started_over(group, reason)
         self._core.started_over += 1
 
     def snapshot_ordered(self, order: SnapshotFetch) -> None:
@@ -187,15 +187,15 @@ class SimNode:
         assert process is not None, f"node {self.number} is not running"
         process.kill()
         self.process = None
-        self._cluster.network.died(process, silently)
+        self._cluster.network.on_process_died(process, silently)
         for call in list(process.calls):
             if silently:
-                call.lost()
+                call.lose_message()
             else:
-                call.broken()
+                call.reset_connection()
         process.calls.clear()
         for socket in process.sockets:
-            socket.process_died()
+            socket.on_process_died()
 
     def lose_tail(self, batches: int) -> bool:
         """Cut the power, and make the disk lose at least `batches` synced write batches, or more if the node could not
@@ -203,8 +203,8 @@ class SimNode:
 
         Returns False if the log is too short.
         """
-        lost = max(batches, self.store.unmarked + 1)
-        if lost > self.store.losable:
+        lost = max(batches, self.store.batches_after_checkpoint + 1)
+        if lost > self.store.max_losable_batches:
             return False
         self._lose(self.durable.rows, silently=True)
         self.store.crash(lose_synced=lost)
@@ -345,7 +345,7 @@ class SimNode:
 
 def _can_spare(row: ReplicaRow, me: ReplicaId) -> bool:
     """Return whether the other voters of a replica's Raft group are a majority."""
-    return all(len(voters - {me}) >= majority(len(voters)) for voters in halves(row.memberships[-1][1]))
+    return all(len(voters - {me}) >= majority(len(voters)) for voters in voter_sets(row.memberships[-1][1]))
 
 
 class NodeProcess(Process):
@@ -387,9 +387,9 @@ class NodeProcess(Process):
         return self.node_core
 
     def start(self) -> None:
-        self.loop.create_task(self._guarded())
+        self.loop.create_task(self._run_guarded())
 
-    async def _guarded(self) -> None:
+    async def _run_guarded(self) -> None:
         try:
             await self._main()  # created here, so that an early kill leaves no coroutine behind
         except HistoryLost:
@@ -404,11 +404,11 @@ class NodeProcess(Process):
         store = self.node.logs
         formation = self._seed
         if formation is None:
-            formation = await join(config, self._me, store, self.identify, self._waits)
+            formation = await join(config, self._me, store, self.identify, self._note_waiting)
             self._seed = formation
-        if lost_history(store) is not None:
+        if rollback_reason(store) is not None:
             self.has_lost_history = True
-            await regain(config, formation, self._me, store, self.identify, self._waits)
+            await prepare_rejoin(config, formation, self._me, store, self.identify, self._note_waiting)
             self.node.is_put_back = False
             raise HistoryLost
         self.driver = SimDriver(self, Random(self.rng.getrandbits(64)))
@@ -431,15 +431,15 @@ class NodeProcess(Process):
         node_core.touched = set(node_core.replicas.groups)
         self._cluster.plan.tune(node_core)
         self.node_core = node_core
-        self._cluster.booted(self)
+        self._cluster.on_boot(self)
         node_core.start()
         self.driver.start(node_core.replicas)
         if (segments := self._cluster.plan.segments) is not None:
             SimMover(self, segments, Random(f"mover of {self.name} {store.identity}"), self._cluster.checker.states)
         if self._cluster.plan.front_ends:
-            await asyncio.gather(node_core.upkeep(), self._serve_front_ends(node_core, links))
+            await asyncio.gather(node_core.run_background_tasks(), self._serve_front_ends(node_core, links))
         else:
-            await node_core.upkeep()
+            await node_core.run_background_tasks()
 
     async def _serve_front_ends(self, node_core: NodeCore, links: Links) -> None:
         front_ends = FrontEnds(
@@ -452,9 +452,9 @@ class NodeProcess(Process):
         await front_ends.run()
 
     def storage_failed(self, error: BaseException) -> None:
-        self._cluster.failed(self, error)
+        self._cluster.on_disk_failure(self, error)
 
-    def _waits(self, reason: str) -> None:
+    def _note_waiting(self, reason: str) -> None:
         self.waiting_for = reason
 
     def after_turn(self) -> None:
@@ -462,7 +462,7 @@ class NodeProcess(Process):
         groups: set[GroupId] = set() if node_core is None else node_core.touched
         if node_core is not None and groups:
             node_core.touched = set()
-        self._cluster.turned(self, groups)
+        self._cluster.on_turn(self, groups)
 
     # -- what other nodes send ---------------------------------------------------------------------------------------
 
@@ -485,12 +485,12 @@ class NodeProcess(Process):
         self._streams[peer.node, stream.dialer.channel] = stream
         return True
 
-    def takes(self, stream: Stream) -> bool:
+    def is_current_connection(self, stream: Stream) -> bool:
         """Return whether this peer connection is still the current one, so that its messages are accepted."""
         dialer = stream.dialer
         return self._streams.get((dialer.source.info.node, dialer.channel)) is stream
 
-    def started(self, caller: int) -> ObservedCore:
+    def require_started_core(self, caller: int) -> ObservedCore:
         """Return the running broker (the node core) that serves a call from the peer node `caller`.
 
         Raises NotReady during startup, and PreconditionFailed if the caller was removed.
@@ -544,7 +544,7 @@ class NodeProcess(Process):
         async def serve(target: NodeProcess) -> bytes:
             if not target.listens_at(port):
                 raise Unavailable("no process is listening at the node's address")
-            return target.identified(request).SerializeToString()
+            return target.answer_identify(request).SerializeToString()
 
         data = await self._network.call(self, node, serve, timeout_s)
         return peer_pb2.IdentifyResponse.FromString(data)
@@ -555,12 +555,12 @@ class NodeProcess(Process):
     def listens_at(self, peer_port: int) -> bool:
         return peer_port == self.node.config.entry.peer_port
 
-    def identified(self, request: peer_pb2.IdentifyRequest) -> peer_pb2.IdentifyResponse:
+    def answer_identify(self, request: peer_pb2.IdentifyRequest) -> peer_pb2.IdentifyResponse:
         if self._seed is None:
-            return empty_answer(self._me, self.node.config.cluster.seed_digest)
+            return empty_identify_response(self._me, self.node.config.cluster.seed_digest)
         if self.node_core is not None:
             return self.node_core.gate.identify(request)
-        return self._seed.answer(self._me, lost_history=self.has_lost_history)
+        return self._seed.identify_response(self._me, lost_history=self.has_lost_history)
 
 
 PEER_PORT = 20_000

@@ -30,7 +30,7 @@ class StoreFaults:
     """The listing shows the objects as they were at the previous up-to-date listing."""
 
     @classmethod
-    def all_at(cls, rate: float) -> StoreFaults:
+    def with_rate(cls, rate: float) -> StoreFaults:
         """Return faults in which each random fault has the probability `rate`."""
         return cls(False, False, rate, rate, rate, rate, rate, rate, rate)
 
@@ -57,9 +57,9 @@ class SimObjectStore:
     async def get(self, key: str, start: int = 0, length: int | None = None) -> bytes:
         await self._request("get", check_key(key))
         data = self._object(key)[start:][:length]
-        if data and self._happens(self.faults.short_reads):
+        if data and self._should_inject(self.faults.short_reads):
             return data[: self._rng.randrange(len(data))]
-        if data and self._happens(self.faults.altered_reads):
+        if data and self._should_inject(self.faults.altered_reads):
             at = self._rng.randrange(len(data))
             return data[:at] + bytes([data[at] ^ 1 << self._rng.randrange(8)]) + data[at + 1 :]
         return data
@@ -67,7 +67,7 @@ class SimObjectStore:
     async def list(self, prefix: str = "", after: str = "") -> tuple[ObjectInfo, ...]:
         folder = f"{check_key(prefix.removesuffix('/'))}/" if prefix else ""
         await self._request("list", prefix)
-        if not self._happens(self.faults.stale_listings):
+        if not self._should_inject(self.faults.stale_listings):
             self._listed = {key: len(data) for key, data in self.objects.items()}
         listed = sorted(self._listed.items())
         return tuple(ObjectInfo(key, size) for key, size in listed if key.startswith(folder) and key > after)
@@ -80,7 +80,7 @@ class SimObjectStore:
         await self._request("delete", check_key(key))
         self.objects.pop(key, None)
 
-    def spoil(self, rng: Random) -> None:
+    def damage_random_object(self, rng: Random) -> None:
         """Remove a random object, or change one of its bytes for good."""
         if self.objects:
             data = self.objects.pop(key := rng.choice(sorted(self.objects)))
@@ -94,26 +94,26 @@ class SimObjectStore:
         return self.objects[key]
 
     async def _store(self, key: str, data: bytes) -> None:
-        if self._happens(self.faults.late_puts):
+        if self._should_inject(self.faults.late_puts):
             delay_s = self.timeout_s * self._rng.uniform(1, 3)
             asyncio.get_running_loop().call_later(delay_s, self.objects.__setitem__, key, data)
             await self._time_out(key)
-        if not self._happens(self.faults.lost_puts):
+        if not self._should_inject(self.faults.lost_puts):
             self.objects[key] = data
 
     async def _request(self, method: str, key: str) -> None:
         self.requests[method] += 1
         await asyncio.sleep(self.latency_s)
-        if self.faults.is_down or self._happens(self.faults.throttled):
+        if self.faults.is_down or self._should_inject(self.faults.throttled):
             raise StoreUnavailable(f"{self.url} is unavailable", key)
         if self.faults.denies_access:
             raise AccessDenied(f"access to {self.url} is denied", key)
-        if self._happens(self.faults.hangs):
+        if self._should_inject(self.faults.hangs):
             await self._time_out(key)
 
     async def _time_out(self, key: str) -> None:
         await asyncio.sleep(self.timeout_s)
         raise StoreUnavailable(f"{self.url} did not respond within {self.timeout_s:g} s", key)
 
-    def _happens(self, probability: float) -> bool:
+    def _should_inject(self, probability: float) -> bool:
         return probability > 0 and self._rng.random() < probability

@@ -18,7 +18,7 @@ from random import Random
 from typing import Any, TypeVar
 
 from raftmq.common.ids import Tick
-from raftmq.testing.sim.world.event_loop import SimLoop, own_loops
+from raftmq.testing.sim.world.event_loop import SimLoop, simulated_loops
 
 T = TypeVar("T")
 
@@ -27,7 +27,7 @@ TURN_MICROS = (20, 250)
 """The delay from an input to the turn that handles it. Inputs that arrive meanwhile are handled in the same turn."""
 
 
-def between(rng: Random, bounds: tuple[int, int]) -> int:
+def random_between(rng: Random, bounds: tuple[int, int]) -> int:
     """Draw an integer within the inclusive bounds. This runs for every message, and is much faster than ``randint``."""
     first, last = bounds
     return first + int(rng.random() * (last - first + 1))
@@ -48,7 +48,7 @@ class Agenda:
     def run(self, end: int, until: Callable[[], bool]) -> bool:
         """Run the events that are due by `end`, or stop when `until` returns true. Returns whether it did."""
         heap = self._heap
-        with own_loops():
+        with simulated_loops():
             while not until():
                 if not heap or heap[0][0] > end:
                     self.now = end
@@ -112,7 +112,7 @@ class Process:
         self.rng = rng
         self.is_alive = True
         self.is_paused = False
-        self.loop = SimLoop(name, clock.micros, self._due)  # type: ignore[abstract]  # it has no sockets
+        self.loop = SimLoop(name, clock.micros, self._schedule_turn)  # type: ignore[abstract]  # it has no sockets
         self.turn_micros = TURN_MICROS
         """The range of the wait for a CPU. On a busy machine, timers are late too."""
         self._turn_due = False
@@ -141,7 +141,7 @@ class Process:
         self._later = []
         for call, args in waiting:
             call(*args)
-        self._due()
+        self._schedule_turn()
 
     def post(self, call: Callable[..., Any], *args: Any) -> None:
         """Queue an input from the network or from one of the process's threads."""
@@ -166,22 +166,22 @@ class Process:
 
     # -- the processor -----------------------------------------------------------------------------------------------
 
-    def _due(self) -> None:
+    def _schedule_turn(self) -> None:
         if not self._turn_due and self.is_alive and not self.is_paused:
             self._turn_due = True
-            self.agenda.after(between(self.rng, self.turn_micros), self._turn)
+            self.agenda.after(random_between(self.rng, self.turn_micros), self._run_turn)
 
-    def _turn(self) -> None:
+    def _run_turn(self) -> None:
         self._turn_due = False
         self._run()
 
-    def _timer(self, at: int) -> None:
+    def _on_timer(self, at: int) -> None:
         if self._timer_at == at:
             self._timer_at = self._armed_for = None
             if self.turn_micros is TURN_MICROS:
                 self._run()
             else:
-                self._due()
+                self._schedule_turn()
 
     def _run(self) -> None:
         if not self.is_alive or self.is_paused:
@@ -201,7 +201,7 @@ class Process:
         at = self.agenda.now + delay
         if self._timer_at is None or at < self._timer_at:
             self._timer_at = at
-            self.agenda.after(delay, self._timer, at)
+            self.agenda.after(delay, self._on_timer, at)
 
 
 KEPT = 400
@@ -220,7 +220,7 @@ class Trace:
         self._hash.update(f"{micros} {who} {what}\n".encode())
         self._lines.append((micros, who, what))
 
-    def fold(self, contents: bytes) -> None:
+    def add_to_hash(self, contents: bytes) -> None:
         """Add data to the trace's hash without recording an event."""
         self._hash.update(contents)
 

@@ -10,11 +10,11 @@ from typing import TYPE_CHECKING
 
 from raftmq.core.metadata.feature_gates import CLUSTER_VERSION, SEGMENT_FILES
 from raftmq.node.io_interfaces import StorageError, StorageExhausted, StorageStalled
-from raftmq.node.storage.segments.appender import Step
+from raftmq.node.storage.segments.appender import FileStep
 from raftmq.node.storage.segments.mover import Mover
 from raftmq.node.storage.segments.sizes import SegmentSizes
 from raftmq.node.wiring import NodeCore
-from raftmq.testing.sim.world.process import between
+from raftmq.testing.sim.world.process import random_between
 
 if TYPE_CHECKING:
     from raftmq.testing.sim.world.node import NodeProcess
@@ -71,14 +71,14 @@ class SimMover:
         self._rng = rng
         self._counts = counts
         self._mover = Mover(process.node.logs)
-        self._steps: Iterator[Step] | None = None
+        self._steps: Iterator[FileStep] | None = None
         self._mover.examine_all()
         self._after(rng.randint(1, plan.interval))
 
     def _after(self, delay: int) -> None:
         self._process.agenda.after(delay, self._process.on_thread, self._step)
 
-    def _checkpoint(self) -> Iterator[Step]:
+    def _checkpoint(self) -> Iterator[FileStep]:
         yield from self._mover.remove_garbage()
         if self._process.agenda.now >= self._plan.enabled_after:
             self._mover.enable(min(self._plan.format_version, self._process.core.controller.image.cluster_version))
@@ -102,8 +102,8 @@ class SimMover:
             self._steps = None
             self._after(self._rng.randint(1, self._plan.interval))
             return
-        self._counts["moves to segment files"] += step is Step.MOVED
-        self._counts["segment files removed"] += step is Step.REMOVED
+        self._counts["moves to segment files"] += step is FileStep.MOVED
+        self._counts["segment files removed"] += step is FileStep.REMOVED
         assert self._process.driver is not None
-        if not self._process.driver.trap("written" if step is Step.WRITTEN else "synced"):
-            self._after(between(self._rng, node.speed.sync))
+        if not self._process.driver.trap("written" if step is FileStep.WRITTEN else "synced"):
+            self._after(random_between(self._rng, node.speed.sync))

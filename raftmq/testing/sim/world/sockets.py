@@ -52,7 +52,7 @@ class SimSocket(asyncio.Transport):
     def abort(self) -> None:
         self._end(self._other._reset_received)
 
-    def process_died(self) -> None:
+    def on_process_died(self) -> None:
         """Reset the connection, as the kernel does for a process that was killed."""
         self._send(self._other._reset_received)
 

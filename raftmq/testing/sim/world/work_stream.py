@@ -61,7 +61,7 @@ class SimWorkStream:
 
     def cancel(self) -> None:
         """Reset the stream, which cancels its handler after the network's latency."""
-        self._network.later(self._reset)
+        self._network.after_latency(self._reset)
 
     def _reset(self) -> None:
         self._is_reset = True

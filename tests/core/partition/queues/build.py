@@ -32,7 +32,7 @@ from raftmq.core.partition.queues.held_records import held_key
 from raftmq.core.partition.queues.settings import QueueSettings
 from raftmq.core.partition.state_machine import PartitionMachine
 from raftmq.core.raft.types import EntryKind
-from raftmq.core.records.batch import transaction_end
+from raftmq.core.records.batch import transaction_marker
 from raftmq.core.records.state_machine import StateKind
 from tests.states import restarted
 from tests.support.partition.partition_machine import LogBuilder
@@ -85,7 +85,7 @@ class Partition:
     def _states(self) -> dict[int, RecordState]:
         """Of all records that the group knows; none while something is due that the next entry has to do first."""
         group = self.machine.queues.groups.get(GROUP)
-        if group is None or self.machine.queues.due().is_over(self.now):
+        if group is None or self.machine.queues.next_deadlines().is_over(self.now):
             return {}
         known = {offset: state for state in OPEN_STATES for offset in group.offsets_in(state)}
         return dict.fromkeys(range(group.start, group.frontier), RecordState.CLOSED) | known
@@ -132,7 +132,7 @@ class Partition:
 
     def end(self, producer: int = 1, epoch: int = 1, *, commit: bool = True, elapsed: int = 0) -> None:
         """End a producer's transaction. `epoch` is the producer's epoch afterwards."""
-        marker = transaction_end(ProducerId(producer), epoch, 1, self.log.wall + elapsed, commit=commit)
+        marker = transaction_marker(ProducerId(producer), epoch, 1, self.log.wall + elapsed, commit=commit)
         entry = self.log.entry(
             EntryKind.DATA, elapsed, version=marker.version, inline=marker.header_bytes, payload=marker.payload, count=1
         )
@@ -171,7 +171,9 @@ class Partition:
             *map(held_key, held.offsets)
         ]
         loaded = [
-            (*key, value) for key, value in sorted(self.disk.items()) if key[1] >= self.machine.loaded_from(key[0])
+            (*key, value)
+            for key, value in sorted(self.disk.items())
+            if key[1] >= self.machine.first_key_to_load(key[0])
         ]
         assert loaded == self.machine.all_rows()
         self.machine = restarted(self.machine, [(kind, key, value) for (kind, key), value in self.disk.items()])

@@ -78,7 +78,7 @@ def test_record_requeued_by_queue_mirroring_has_only_one_expiry_timer() -> None:
     reopened = [Reopened(1, expires_at_ms=expires + 1)]
     letters = [CopiedDeadLetter(1)]
     partition.ask(Align(GROUP, reopened=reopened, dead_letters=letters), elapsed=1)
-    assert partition.group.expiries.pass_time(expires + 1, 10, lambda _: None) == 2
+    assert partition.group.expiries.fire_due(expires + 1, 10, lambda _: None) == 2
 
 
 def test_queue_mirroring_ignores_requests_to_skip_or_requeue_offsets_outside_the_log() -> None:

@@ -49,7 +49,9 @@ def test_queue_activates_simultaneously_due_delayed_messages_a_few_per_raft_entr
     for ready in (3, 6, 9, 10):
         partition.wait(10)
         assert list(partition.group.dispatch.ready) == list(range(ready))
-        assert partition.machine.queues.due().is_over(partition.now) == (ready < 10), "a leader goes on at once"
+        assert partition.machine.queues.next_deadlines().is_over(partition.now) == (ready < 10), (
+            "a leader goes on at once"
+        )
         partition.restart()
 
 
@@ -116,7 +118,7 @@ def test_delayed_message_timer_index_frees_obsolete_timers_even_if_an_earlier_on
 def test_expired_lease_of_plain_messages_is_requeued_without_work_for_each(monkeypatch):
     partition = Partition(STEPWISE, 10_000)
     partition.grant(10_000)
-    monkeypatch.delattr(QueueGroup, "give_back")
+    monkeypatch.delattr(QueueGroup, "requeue")
     partition.wait(50)
     assert partition.group.ready == 10_000
 
@@ -152,7 +154,7 @@ def rows_after_expiries(seed):
             partition.ask(Sweep(GROUP, Cause.EXPIRED, Offset(100)))
         partition.wait(50)
         partition.flush()
-        rows.append((dict(partition.disk), list(partition.group.dispatch.upcoming())))
+        rows.append((dict(partition.disk), list(partition.group.dispatch.peek_upcoming())))
     return rows
 
 

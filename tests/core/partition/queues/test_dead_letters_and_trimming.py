@@ -129,7 +129,7 @@ def test_retention_deletes_in_flight_delayed_or_dead_lettered_records_only_after
     partition.ack(first.lease, 0)
     partition.settle(second.lease, SettleKind.RETRY, 2)
     partition.settle(second.lease, SettleKind.PARK, 3)
-    assert partition.machine.queues.pinned(Offset(5), 10) == [1, 2, 3]
+    assert partition.machine.queues.pinned_offsets(Offset(5), 10) == [1, 2, 3]
     assert partition.trim(5) == 1
     assert partition.group.ready == 5, "what nobody has had is skipped, and does not wait for the others"
     for offset in (1, 2, 3):
@@ -178,7 +178,7 @@ def test_retention_keeps_a_scheduled_record_that_waits_behind_another_with_the_s
     partition.introduce(0, 4, keys=(5, 5, 5, 5), options=(DeliveryOptions(Offset(1), deliver_at_ms=far),))
     assert list(partition.group.waiting) == [1, 2, 3]
     assert partition.ask(Drop(GROUP, Offset(3), (3,))) == Overflowed(3)
-    assert partition.machine.queues.pinned(Offset(3), 9) == [1]
+    assert partition.machine.queues.pinned_offsets(Offset(3), 9) == [1]
     assert partition.trim(3) == 1
     assert list(partition.group.delayed) == [1]
 
@@ -217,18 +217,18 @@ def test_dead_letter_needs_no_second_copy_to_the_dead_letter_topic_unless_redriv
     partition = Partition(QueueSettings(), 3)
     lease = partition.grant(3).lease
     partition.settle(lease, SettleKind.PARK, 0, 1, 2)
-    assert partition.group.parked.unrouted(0, 9) == [0, 1, 2]
+    assert partition.group.parked.unrouted_offsets(0, 9) == [0, 1, 2]
     assert partition.ask(Routed(GROUP, (0, 1, 7), False)) == DONE
     assert partition.ask(Routed(GROUP, (0,), False)) == DONE
     assert partition.group.counters[QueueCounter.ROUTED] == 2
     partition.restart()
-    assert partition.group.parked.unrouted(0, 9) == [2]
+    assert partition.group.parked.unrouted_offsets(0, 9) == [2]
     assert partition.machine.queues.depth(GROUP).routed == 2
     partition.redrive(0)
     lease = partition.grant(1).lease
     partition.settle(lease, SettleKind.PARK, 0)
-    assert partition.group.parked.unrouted(0, 1) == [0]
-    assert partition.group.parked.unrouted(1, 9) == [2]
+    assert partition.group.parked.unrouted_offsets(0, 1) == [0]
+    assert partition.group.parked.unrouted_offsets(1, 9) == [2]
 
 
 @pytest.mark.parametrize("remove", [False, True])
@@ -240,10 +240,10 @@ def test_stale_dead_letter_forwarding_ack_is_ignored_if_the_record_was_redriven_
     partition.settle(partition.grant(1).lease, SettleKind.PARK, 0, elapsed=3)
     second = partition.now.log_tick
     assert partition.ask(Routed(GROUP, (0, 1), remove, (first, first))) == DONE
-    assert partition.group.parked.unrouted(0, 9) == [0]
+    assert partition.group.parked.unrouted_offsets(0, 9) == [0]
     partition.restart()
     assert partition.ask(Routed(GROUP, (0,), remove, (second,))) == DONE
-    assert partition.group.parked.unrouted(0, 9) == []
+    assert partition.group.parked.unrouted_offsets(0, 9) == []
     assert partition.group.counters[QueueCounter.ROUTED] == 2
     assert len(list(partition.group.parked.offsets)) == (0 if remove else 2)
 
@@ -275,9 +275,9 @@ def test_log_trim_finds_leased_records_without_scanning_all_leases(monkeypatch: 
     queues = partition.machine.queues
     with monkeypatch.context() as patched:
         patched.setattr(Leases, "__iter__", looked)
-        assert queues.pinned(Offset(50), 100) == list(range(20))
-        assert queues.pinned(Offset(9), 5) == list(range(5))
-        assert queues.bound(Offset(40)) == 0
+        assert queues.pinned_offsets(Offset(50), 100) == list(range(20))
+        assert queues.pinned_offsets(Offset(9), 5) == list(range(5))
+        assert queues.deletable_below(Offset(40)) == 0
 
 
 def test_trimming_millions_of_ready_records_needs_little_memory() -> None:

@@ -62,7 +62,7 @@ def test_key_ordered_queue_overflow_drops_scheduled_records_only_once_they_are_d
     partition.introduce(0, 12, keys=(5,) * 12, options=specials)
     assert partition.ask(Drop(GROUP, Offset(12))) == Overflowed(0), "they wait for their time"
     partition.wait(10)
-    assert partition.machine.queues.pinned(Offset(12), 99) == [9, 10, 11]
+    assert partition.machine.queues.pinned_offsets(Offset(12), 99) == [9, 10, 11]
     assert partition.ask(Drop(GROUP, Offset(12))) == Overflowed(9)
 
 

@@ -83,10 +83,10 @@ def test_leased_record_is_not_redelivered_and_can_be_acked_until_the_lease_deadl
     partition = Partition(SETTINGS, 1)
     lease = partition.grant().lease
     partition.wait(999)
-    assert partition.machine.queues.due().log_tick == 1000
+    assert partition.machine.queues.next_deadlines().log_tick == 1000
     assert list(partition.grant().offsets) == []
     assert partition.ack(lease, 0) == (OK,)
-    assert partition.machine.queues.due() == (None, None)
+    assert partition.machine.queues.next_deadlines() == (None, None)
 
 
 def test_expired_lease_is_redelivered_with_a_higher_attempt_count() -> None:

@@ -123,7 +123,7 @@ def test_scheduled_record_is_not_delivered_early() -> None:
     partition.publish(2)
     at = partition.log.wall + 50
     partition.introduce(0, 2, options=[DeliveryOptions(Offset(0), deliver_at_ms=at)])
-    assert partition.machine.queues.due().wall_ms == at
+    assert partition.machine.queues.next_deadlines().wall_ms == at
     assert partition.grant().offsets == [1]
     partition.wait(49)
     partition.restart()

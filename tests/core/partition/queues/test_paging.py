@@ -160,7 +160,7 @@ def test_sparse_array_returns_its_stored_values_and_uses_little_memory_while_mos
     loaded = Column("Q")
     for offset in range(count):
         column[255 - offset] = offset + 1
-    loaded.set_page(0, list(column.stored(0)))
+    loaded.set_page(0, list(column.stored_page(0)))
     for one in (column, loaded):
         assert [one[255 - offset] for offset in range(256)] == [*range(1, count + 1), *[0] * (256 - count)]
         assert (one.memory_bytes < 500) == (count <= SPARSE_MAX)

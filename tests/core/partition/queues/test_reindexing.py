@@ -46,7 +46,7 @@ def test_queue_group_stays_consistent_and_restorable_while_new_settings_rebuild_
     while machine.is_busy:
         check_numbers(partition.group)
         assert machine.queues.done_below() == 0
-        machine.work()
+        machine.run_deferred_work()
     assert partition.group.ready == RECORDS
     restarted(machine, rows)
 

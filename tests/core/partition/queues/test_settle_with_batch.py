@@ -59,7 +59,7 @@ def test_applying_a_batch_with_an_invalid_ack_raises_and_leaves_the_partition_un
     partition = Partition(QueueSettings(lease_ms=100), 4)
     partition.grant(3)
     partition.ack(LeaseId(1), 1)
-    assert partition.machine.queues.objection(settles, 0)
+    assert partition.machine.queues.settlement_problem(settles, 0)
     before = partition.machine.all_rows()
     with pytest.raises(PoisonEntry, match="holds an invalid acknowledgement or rejection"):
         partition.machine.apply(entry(partition, *settles, producer=(5, 0, 0)))
@@ -69,8 +69,8 @@ def test_applying_a_batch_with_an_invalid_ack_raises_and_leaves_the_partition_un
 def test_applying_a_batch_with_an_ack_on_a_just_expired_lease_raises_and_changes_nothing() -> None:
     partition = Partition(QueueSettings(lease_ms=100), 4)
     partition.grant(3)
-    assert not partition.machine.queues.objection((ack(0),), 99)
-    assert partition.machine.queues.objection((ack(0),), 100)
+    assert not partition.machine.queues.settlement_problem((ack(0),), 99)
+    assert partition.machine.queues.settlement_problem((ack(0),), 100)
     before = partition.machine.all_rows()
     with pytest.raises(PoisonEntry):
         partition.machine.apply(entry(partition, ack(0), elapsed=100))

@@ -30,7 +30,7 @@ def compact(partition: Partition, before: int) -> int:
     body = commands.encode(commands.CompactCommand(Offset(before), LogIndex(1), Offset(0), ()))
     entry = partition.log.entry(EntryKind.COMMAND, 0, inline=body, version=commands.COMPACT_COMMAND_VERSION)
     partition.machine.apply(entry)
-    return partition.machine.whole_from
+    return partition.machine.uncompacted_from
 
 
 @pytest.mark.parametrize(("settings", "start"), [(QUEUE, 0), (SHARE, 6)])
@@ -72,7 +72,7 @@ def test_share_group_dead_letter_blocks_retention_and_compaction_unless_its_offs
     assert compact(partition, 2) == 2
     partition.settle(lease, SettleKind.PARK, 1, 3)
     for machine in (partition.machine, restarted(partition.machine)):
-        assert (machine.queues.pinned(Offset(4), 9), machine.compactable_before()) == ([3], 3)
+        assert (machine.queues.pinned_offsets(Offset(4), 9), machine.compactable_before()) == ([3], 3)
 
 
 @pytest.mark.parametrize(("settings", "start"), [(QUEUE, 4), (SHARE, 0)])

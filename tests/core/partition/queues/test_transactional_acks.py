@@ -68,7 +68,7 @@ def test_message_acked_in_an_open_transaction_cannot_be_redelivered_settled_or_e
         for kind in SettleKind:
             assert partition.settle(lease, kind, 0) == (LATE,)
         assert partition.extend(lease, 1_000) == Rejected(RejectReason.LEASE_EXPIRED)
-    assert partition.machine.queues.due() == (None, None)
+    assert partition.machine.queues.next_deadlines() == (None, None)
     partition.end(commit=True)
     assert not partition.group.open
 
@@ -155,16 +155,16 @@ def test_queue_neither_delivers_invisible_transactional_offsets_nor_counts_them_
     partition.publish(6)
     partition.introduce(0, 6, hidden=(0, 2, 3, 5))
     assert list(partition.group.open) == [1, 4]
-    assert (counts(partition).closed, counts(partition).done) == (4, 0)
+    assert (counts(partition).closed, counts(partition).finished_count) == (4, 0)
     granted = partition.grant()
     assert list(granted.offsets) == [1, 4]
     partition.ack(granted.lease, 1, 4)
-    assert counts(partition).done == 2
+    assert counts(partition).finished_count == 2
     partition.restart()
-    assert counts(partition).done == 2
+    assert counts(partition).finished_count == 2
     partition.ask(Seek(GROUP, Offset(4)))
     partition.introduce(4, 6, hidden=(5,))
-    assert (counts(partition).done, counts(partition).ready) == (0, 1)
+    assert (counts(partition).finished_count, counts(partition).ready) == (0, 1)
 
 
 def test_queue_raft_commands_use_a_newer_format_version_only_if_transactional() -> None:
@@ -276,7 +276,7 @@ class Workers:
             self.done.update(granted.offsets)
             self.partition.ack(granted.lease, *granted.offsets)
         assert self.done == self.messages
-        assert counts(self.partition).done == len(self.messages)
+        assert counts(self.partition).finished_count == len(self.messages)
 
 
 @pytest.mark.parametrize("seed", range(60))

@@ -125,7 +125,7 @@ def test_single_server_membership_changes_cannot_create_disjoint_majorities(name
     assert cluster[2].membership == second
     assert cluster[2].commit_index == cluster[2].last_index
     for _ in range(8):
-        cluster[4].leader_lost(cluster.now)
+        cluster[4].on_leader_lost(cluster.now)
         cluster.run(ELECTION, cut=[2, 3, 6])
         assert cluster[1].role is not Role.LEADER
 

@@ -114,7 +114,7 @@ def test_followers_told_that_the_leader_is_down_campaign_early_and_one_after_ano
     cluster.elect(1)
     waits = []
     for number in (2, 3):
-        cluster[number].leader_lost(cluster.now, turn=1)
+        cluster[number].on_leader_lost(cluster.now, turn=1)
         deadline = cluster[number].deadline()
         assert deadline is not None
         waits.append(deadline - cluster.now)
@@ -127,7 +127,7 @@ def test_followers_told_that_the_leader_is_down_campaign_early_and_one_after_ano
 def test_follower_told_its_leader_is_down_restores_the_election_timeout_on_a_new_append() -> None:
     solo = Solo([1], term=1)
     solo.append(2, term=1)
-    solo.node.leader_lost(solo.now)
+    solo.node.on_leader_lost(solo.now)
     solo.append(2, term=1)
     deadline = solo.node.deadline()
     assert deadline is not None
@@ -138,7 +138,7 @@ def test_failed_election_after_known_leader_loss_is_retried_quickly() -> None:
     cluster = Cluster(3)
     cluster.elect(1)
     for number in (2, 3):
-        cluster[number].leader_lost(cluster.now)
+        cluster[number].on_leader_lost(cluster.now)
     cluster.run(400, cut=[1, 2, 3], step=10)  # every vote is lost
     for number in (2, 3):
         deadline = cluster[number].deadline()
@@ -151,7 +151,7 @@ def test_failed_election_after_known_leader_loss_is_retried_quickly() -> None:
 def test_fast_election_retries_fall_back_to_the_normal_timeout() -> None:
     solo = Solo([1], term=1)
     solo.append(2, term=1)
-    solo.node.leader_lost(solo.now)
+    solo.node.on_leader_lost(solo.now)
     waits = []
     for _ in range(20):
         deadline = solo.node.deadline()

@@ -12,7 +12,7 @@ from unittest.mock import patch
 
 import pytest
 
-from raftmq.node.backup.offline_reader import opened
+from raftmq.node.backup.offline_reader import open_data_directory
 from raftmq.node.io_interfaces import PutState, StateKind, StorageRefused, StorageRepaired
 from raftmq.node.storage.data_directory import PARITY
 from raftmq.node.storage.keys import Family
@@ -125,7 +125,7 @@ def test_offline_backup_corrects_a_corrupt_file_from_parity_in_memory_and_leaves
 
     def rows(directory: Path) -> list[object]:
         found: list[object] = []
-        with opened(directory) as disk:
+        with open_data_directory(directory) as disk:
             for family in Family:
                 with disk._database.scan(family, b"", b"\xff" * 32) as cursor:
                     found.extend(cursor)
@@ -179,7 +179,7 @@ def test_a_damaged_write_ahead_log_loses_no_write(tmp_path):
     expected = content(store)
     thread = ParityKeeper(store.parity, 0, pytest.fail)
     for _ in range(2 * keeper.LOG_TURNS):
-        run(thread.turn())
+        run(thread.run_pass())
     abandon(store)
     flip(max((path / "db").glob("*.log"), key=lambda file: file.stat().st_size), 1000)
     store = RocksStore(path, node=NODE)
@@ -192,7 +192,7 @@ def test_parity_files_are_deleted_with_the_sst_files_that_rocksdb_compaction_rem
     for _ in range(3):
         store.write([put_row(GROUP, GENERATION)])
         store.flush([Family.RAFT])
-        run(ParityKeeper(store.parity, 0, pytest.fail).turn())
+        run(ParityKeeper(store.parity, 0, pytest.fail).run_pass())
     store._database.compact(Family.RAFT)
     store.close()
     names = {file.stem for file in (tmp_path / "data/db" / PARITY).iterdir()}
@@ -386,7 +386,7 @@ def test_rate_limited_background_scrub_repairs_an_unread_file_from_its_parity(pr
     thread = ParityKeeper(protected.files, STRIPE_BYTES // 2, pytest.fail)
     turns = 0
     while not protected.files.repairs:
-        run(thread.turn())
+        run(thread.run_pass())
         turns += 1
     assert turns == keeper.FIRST_PASS_TURNS + 5
 
@@ -399,9 +399,9 @@ def test_keeper_rarely_lists_an_unchanged_directory_but_protects_new_and_growing
     thread = ParityKeeper(files, 0, pytest.fail)
     os.utime(tmp_path, (1, 1))  # Two changes within a tick of the kernel's clock would get the same time.
     for _ in range(3 * keeper.LOG_TURNS):
-        run(thread.turn())
+        run(thread.run_pass())
     assert len(listings) == 1 + 3
     with (tmp_path / "7.sst").open("wb", buffering=0) as file:
         for pages in range(1, 5):
             file.write(bytes(PAGE_BYTES))
-            assert list(thread.turn()) == [pages * PAGE_BYTES]
+            assert list(thread.run_pass()) == [pages * PAGE_BYTES]

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from raftmq.node.io_interfaces import PutState, StateKind
 from raftmq.node.storage.keys import Family
-from raftmq.node.storage.parity.log_records import BLOCK_BYTES, corrected
+from raftmq.node.storage.parity.log_records import BLOCK_BYTES, correct_block
 from raftmq.node.storage.rocksdb_store import RocksStore
 from tests.node.storage.build import GENERATION, GROUP, NODE, put_row
 from tests.node.storage.parity.damage import content, fill, flip, flipped
@@ -36,22 +36,22 @@ def block(tmp_path_factory) -> bytes:
 
 def test_one_flipped_bit_in_the_header_or_content_of_any_wal_record_is_corrected(block):
     for bit in (*range(0, 8 * 300, 3), *range(8 * 300, 8 * BLOCK_BYTES, 20_011), 8 * BLOCK_BYTES - 1):
-        assert corrected(flipped(block, [bit])) == block, bit
+        assert correct_block(flipped(block, [bit])) == block, bit
 
 
 def test_flipped_bits_in_two_wal_records_of_one_block_are_both_corrected(block):
-    assert corrected(flipped(block, [100, 8 * 20_000])) == block
+    assert correct_block(flipped(block, [100, 8 * 20_000])) == block
 
 
 @pytest.mark.quick
 def test_truncated_wal_record_or_one_with_two_flipped_bits_is_left_unchanged(block):
     for damaged in (block[:20_000], flipped(block, [8 * 20_000, 8 * 21_000]), bytes(100)):
-        assert corrected(damaged) == damaged
+        assert correct_block(damaged) == damaged
 
 
 @given(st.binary(max_size=200))
 def test_arbitrary_bytes_are_not_corrected_as_wal_records(data):
-    assert corrected(data) == data
+    assert correct_block(data) == data
 
 
 @pytest.mark.parametrize("pattern", ["*.log", "MANIFEST-*"])

@@ -11,7 +11,7 @@ from contextlib import closing, suppress
 
 from raftmq.node.backup.file_format import DamagedBackup, NoBackup
 from raftmq.node.backup.job import BackupJob
-from raftmq.node.backup.offline_reader import opened
+from raftmq.node.backup.offline_reader import open_data_directory
 from raftmq.node.io_interfaces import StorageError, StorageExhausted, StorageRefused
 from raftmq.node.storage.disk_store import DiskStore
 from raftmq.node.storage.keys import Family
@@ -135,7 +135,7 @@ class OfflineCommands:
         with faults:
             with suppress(*EXPECTED_ERRORS):
                 verify(path / "data")
-            with suppress(*EXPECTED_ERRORS), opened(path / "data") as source:
+            with suppress(*EXPECTED_ERRORS), open_data_directory(path / "data") as source:
                 asyncio.run(BackupJob(source, path / "backup", lambda: 1).run("old", "0" * 32))
             restore(path / "backup", path / "data")
 

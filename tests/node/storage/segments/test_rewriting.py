@@ -77,7 +77,7 @@ def test_salvaging_a_segment_file_with_a_flipped_bit_loses_only_the_affected_ent
         remains = with_content(whole, content[:at] + bytes([content[at] ^ 1 << at % 8]) + content[at + 1 :])
         assert remains.entries == {entry.index: entry for entry in log.entries if entry.index != owners.get(at)}
         remains.add_copies(log.entries, never)
-        assert not remains.missing()
+        assert not remains.missing_runs()
 
 
 @given(st.lists(st.tuples(st.integers(0, 3_000), st.binary(max_size=120)), max_size=4), st.integers(0, 4_000))
@@ -90,7 +90,7 @@ def test_salvaging_a_randomly_corrupted_segment_file_never_returns_a_wrong_entry
     remains = with_content(whole, bytes(content[:length]))
     assert all(entry == log.entries[index - 1] for index, entry in remains.entries.items())
     remains.add_copies(log.entries, lambda _: True)
-    assert not remains.missing()
+    assert not remains.missing_runs()
 
 
 def test_segment_file_with_a_read_error_is_reported_damaged_even_if_no_entry_is_lost(log, monkeypatch):
@@ -104,7 +104,7 @@ def test_segment_file_with_a_read_error_is_reported_damaged_even_if_no_entry_is_
 
     monkeypatch.setattr(disk.store.files, "open", lambda name: SimpleNamespace(read=read))
     remains = examine(disk)
-    assert (remains.is_intact, remains.missing()) == (False, [])
+    assert (remains.is_intact, remains.missing_runs()) == (False, [])
 
 
 @pytest.mark.quick
@@ -126,7 +126,7 @@ def test_file_that_can_be_read_again_is_not_replaced_with_placeholders(log):
     files.lose(name)
     remains = examine(disk)
     files.put_back(name)
-    (missing,) = remains.missing()
+    (missing,) = remains.missing_runs()
     placeholders = remains.placeholders(missing, Anchor.after(log.entries[-1]), lambda _: None)
     remains.entries.update((entry.index, entry) for entry in placeholders)
     replace(disk, remains)
@@ -172,7 +172,7 @@ def test_partly_repaired_segment_keeps_its_corrupt_file_until_every_entry_is_rec
     replace(disk, damaged)
     for entry, at in ((first, 1), (second, 3)):
         remains = examine(disk, at)
-        assert (remains.content, remains.missing()) == (damaged.content, [range(entry.index, entry.index + 1)])
+        assert (remains.content, remains.missing_runs()) == (damaged.content, [range(entry.index, entry.index + 1)])
         remains.add_copies([entry], never)
         replace(disk, remains)
     assert read_all(disk.restart()) == log.entries

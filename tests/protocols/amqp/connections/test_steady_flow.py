@@ -32,8 +32,10 @@ MESSAGES = 50
 
 def leading(cluster, queue="jobs"):
     """Return the replica that leads the queue, and the queue's state."""
-    group = cluster.sim.assemblies[0].controller.image.topics[queue].partitions[0].group
-    (replica,) = (core.replicas.led[group] for core in cluster.sim.assemblies if group in core.replicas.led)
+    group = cluster.sim.node_cores[0].controller.image.topics[queue].partitions[0].group
+    (replica,) = (
+        core.replicas.led_replicas[group] for core in cluster.sim.node_cores if group in core.replicas.led_replicas
+    )
     (state,) = replica.machine.queues.groups.values()
     return replica, state
 
@@ -148,7 +150,7 @@ def test_amqp_ack_skips_batching_on_close_declare_purge_cancel_or_in_a_length_li
 def test_leader_delays_commit_index_updates_to_followers_only_for_queues_that_delete_on_ack(retention):
     def have_followers_applied_all():
         leader = leading(cluster)[0]
-        applied = {core.replicas.group(leader.id).machine.applied_index for core in cluster.sim.assemblies}
+        applied = {core.replicas.group(leader.id).machine.applied_index for core in cluster.sim.node_cores}
         return applied == {leader.node.last_index}
 
     async def scenario():
@@ -285,7 +287,7 @@ def test_amqp_receive_without_the_lease_grace_flag_gets_extra_lease_time_only_be
         request.lease.FromMilliseconds(LEASE_MS)
 
         async def call():
-            await node.node_core.dispatcher.call(rpc_methods.RECEIVE, request, CallContext.starting(5_000, NODE))
+            await node.node_core.dispatcher.call(rpc_methods.RECEIVE, request, CallContext.for_new_call(5_000, NODE))
 
         cluster.sim.finish(node.process, call())
         leases = (lease for state in replica.machine.queues.groups.values() for _, lease in state.leases)

@@ -36,7 +36,9 @@ def test_batches_in_flight_are_confirmed_and_stored_once_in_order_after_a_leader
         cluster.sim.network.heal_all()
 
     def serving():
-        return cluster.sim.serving(cluster.sim.assemblies[0].controller.image.topics["events"].partitions[0].group)
+        return cluster.sim.serving_leaders(
+            cluster.sim.node_cores[0].controller.image.topics["events"].partitions[0].group
+        )
 
     def leader():
         (node,) = serving()

@@ -17,7 +17,9 @@ BODIES = [b"%d" % number for number in range(12)]
 
 
 def leader_of(cluster):
-    (node,) = cluster.sim.serving(cluster.sim.assemblies[0].controller.image.topics["events"].partitions[0].group)
+    (node,) = cluster.sim.serving_leaders(
+        cluster.sim.node_cores[0].controller.image.topics["events"].partitions[0].group
+    )
     return node
 
 

@@ -8,15 +8,15 @@ from raftmq.protocols.amqp.queues.x_death import (
     VALID_IN,
     closes_cycle,
     dead_letter_envelope,
-    for_client,
-    for_queue,
     from_client,
+    with_death_marker,
+    without_death_marker,
 )
 from raftmq.protocols.amqp.wire.message_envelope import Envelope, route_of, write_properties
 
 
 def expired(envelope: Envelope, queue: str, to: str) -> Envelope:
-    return for_queue(dead_letter_envelope(envelope, queue, "expired", "", to)[0], to)
+    return with_death_marker(dead_letter_envelope(envelope, queue, "expired", "", to)[0], to)
 
 
 def history(envelope: Envelope) -> list[str]:
@@ -38,10 +38,10 @@ def test_x_death_grows_with_each_dead_lettering(task: Envelope) -> None:
 def test_client_supplied_x_death_header_is_delivered_unchanged_but_replaced_on_dead_lettering(
     task: Envelope, claim: str | None
 ) -> None:
-    received = for_client(task)
-    stored = from_client(received.changed(headers={VALID_IN: claim}))
+    received = without_death_marker(task)
+    stored = from_client(received.with_changes(headers={VALID_IN: claim}))
     assert VALID_IN not in received.headers
-    assert for_client(stored).written == received.written
+    assert without_death_marker(stored).written == received.written
     again = expired(stored, "tasks", "upper")
     assert (history(again), closes_cycle(again, "upper")) == (["tasks"], False)
     assert again.headers["x-first-death-queue"] == "tasks"
@@ -52,4 +52,4 @@ def test_x_death_history_starts_over_for_a_message_copied_to_another_queue(task:
 
 
 def test_x_death_written_by_an_earlier_release_is_kept(task: Envelope) -> None:
-    assert history(expired(for_client(task), "tasks", "upper")) == ["tasks", "lower", "upper"]
+    assert history(expired(without_death_marker(task), "tasks", "upper")) == ["tasks", "lower", "upper"]

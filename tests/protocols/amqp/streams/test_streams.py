@@ -104,7 +104,7 @@ def test_ack_nack_and_reject_on_a_stream_only_return_credit(cluster: FrontEndClu
             assert await arrived(amqp) == []
             assert [(one.body, one.method.redelivered) for one in found] == [(body, False) for body in bodies(5)]
             assert await read_bodies(amqp, name) == bodies(8)
-        assert {core.dispatcher.budget.used for core in cluster.sim.assemblies} == {0}
+        assert {core.dispatcher.budget.used_bytes for core in cluster.sim.node_cores} == {0}
 
     cluster.run(scenario())
 

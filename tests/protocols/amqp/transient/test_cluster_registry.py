@@ -9,7 +9,7 @@ import pytest
 from raftmq.common.ids import NodeId
 from raftmq.core.metadata.exchanges import Binding, ExchangeKind, ExchangeRecord
 from raftmq.protocols.amqp.declarations import Declaration
-from raftmq.protocols.amqp.transient.cluster_registry import Directory, Home, binding_text, place_of
+from raftmq.protocols.amqp.transient.cluster_registry import Directory, Home, binding_text, split_destination
 
 pytestmark = pytest.mark.extended
 
@@ -20,7 +20,7 @@ QUEUES = ("a", "b", "c")
 
 
 def view(directory: Directory) -> object:
-    bound = sorted(place_of(binding.topic) for binding in directory.fitting(EVENTS, "task.done", {}))
+    bound = sorted(split_destination(binding.topic) for binding in directory.matching_bindings(EVENTS, "task.done", {}))
     return bound, [(directory.home(queue), directory.consumers(queue)) for queue in QUEUES]
 
 

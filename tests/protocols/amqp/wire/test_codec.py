@@ -14,7 +14,7 @@ from pamqp import commands, encode, frame, header
 
 from raftmq.core.records.batch import check_records
 from raftmq.protocols.amqp.queues.x_death import closes_cycle, dead_letter_envelope
-from raftmq.protocols.amqp.records.record_mapping import PROPERTIES_BYTES_MAX, envelope_of, written_record
+from raftmq.protocols.amqp.records.record_mapping import PROPERTIES_BYTES_MAX, envelope_of, serialize_record
 from raftmq.protocols.amqp.wire import field_tables, methods
 from raftmq.protocols.amqp.wire.errors import AmqpError
 from raftmq.protocols.amqp.wire.message_envelope import Envelope, route_of, write_properties
@@ -37,7 +37,7 @@ def written(**properties: object) -> bytes:
 
 
 def record_of(envelope: Envelope, body: bytes = b"") -> types_pb2.Record:
-    (record,) = types_pb2.RecordSet.FromString(written_record(envelope, body)).records
+    (record,) = types_pb2.RecordSet.FromString(serialize_record(envelope, body)).records
     return record
 
 
@@ -64,28 +64,28 @@ def test_amqp_methods_are_encoded_as_pamqp_decodes_them(name: str) -> None:
 @SEEDED
 @given(TABLES)
 def test_field_tables_round_trip_and_match_pamqp(table: dict) -> None:
-    assert field_tables.table_of(encode.field_table(table)[4:]) == table
-    assert field_tables.table_of(field_tables.table(table)) == table
+    assert field_tables.decode_bare_table(encode.field_table(table)[4:]) == table
+    assert field_tables.decode_bare_table(field_tables.encode_bare_table(table)) == table
 
 
 def test_timestamp_decimal_and_byte_array_fields_round_trip() -> None:
     table = {"at": datetime.fromtimestamp(1_700_000_000, UTC), "price": Decimal("4.99"), "raw": bytearray(b"\xff")}
-    read = field_tables.table_of(encode.field_table(table)[4:])
+    read = field_tables.decode_bare_table(encode.field_table(table)[4:])
     assert read == {"at": 1_700_000_000, "price": Decimal("4.99"), "raw": b"\xff"}
-    assert field_tables.table(read) == encode.field_table(table)[4:]
+    assert field_tables.encode_bare_table(read) == encode.field_table(table)[4:]
 
 
 def test_deeply_nested_field_table_is_rejected() -> None:
     table = b""
     for _ in range(5_000):
-        table = b"\0F" + field_tables.long(table)
+        table = b"\0F" + field_tables.encode_long_string(table)
     with pytest.raises(AmqpError, match="more than 64 levels deep"):
-        field_tables.table_of(table)
+        field_tables.decode_bare_table(table)
 
 
 @pytest.mark.quick
 def test_short_string_is_truncated_at_a_character_boundary() -> None:
-    assert field_tables.short("é" * 200)[1:].decode() == "é" * 127
+    assert field_tables.encode_short_string("é" * 200)[1:].decode() == "é" * 127
 
 
 @st.composite
@@ -120,7 +120,7 @@ HEADERS = st.dictionaries(
 
 def with_headers(table: dict) -> bytes:
     others = {"expiration": b"5", "priority": b"\3", "timestamp": b"\xff" * 8}
-    return write_properties({"headers": field_tables.table(table), **others})
+    return write_properties({"headers": field_tables.encode_bare_table(table), **others})
 
 
 @settings(SEEDED, max_examples=300)
@@ -140,7 +140,7 @@ def test_accepted_amqp_properties_can_be_stored_delivered_and_dead_lettered(prop
 def test_changing_one_amqp_header_preserves_the_bytes_of_the_others() -> None:
     narrow = b"\5smalls" + struct.pack(">h", 7) + b"\4halff" + struct.pack(">f", 0.1)
     envelope = Envelope(route_of("", "q"), write_properties({"headers": narrow + b"\3BCCA\0\0\0\0", "type": b"t"}))
-    assert envelope.changed(headers={"BCC": None}).written == write_properties({"headers": narrow, "type": b"t"})
+    assert envelope.with_changes(headers={"BCC": None}).written == write_properties({"headers": narrow, "type": b"t"})
 
 
 def test_amqp_headers_are_stored_as_text_for_other_protocols() -> None:
@@ -182,7 +182,7 @@ def test_record_with_arbitrary_headers_becomes_a_valid_amqp_message(forged: byte
 
 
 def test_message_body_is_split_by_the_clients_frame_max() -> None:
-    data = methods.content(1, methods.encode("basic.deliver"), written(), bytes(10_000), 4_096)
+    data = methods.content_frames(1, methods.encode("basic.deliver"), written(), bytes(10_000), 4_096)
     parts = []
     while data:
         size, _, part = frame.unmarshal(data)

@@ -41,7 +41,7 @@ def test_alter_client_quotas_changes_single_rates_through_any_node(cluster):
             assert await quotas(two, {"entity_type": "ip", "match_type": 2}) == {}
             for name in ("loader", None, "never-set"):
                 assert not (await alter_quota(two, name, producer_byte_rate=None, consumer_byte_rate=None)).error_code
-            assert [dict(core.controller.image.quotas) for core in cluster.sim.assemblies].count({}) >= 1
+            assert [dict(core.controller.image.quotas) for core in cluster.sim.node_cores].count({}) >= 1
 
     cluster.run(scenario())
 

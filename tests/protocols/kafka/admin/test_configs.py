@@ -87,7 +87,7 @@ async def altered(handlers: ConfigHandlers, topic: broker_pb2.TopicInfo, *config
     session: Any = FakeSession(AlterTopic=admin_pb2.AlterTopicResponse(), DescribeTopic=described)
     alter = handlers.alter_configs if replace else handlers.incremental_alter_configs
     await alter(alteration(*configs), 1, session)
-    return TOPIC_SETTINGS.given(session.calls[-1])
+    return TOPIC_SETTINGS.explicit_values(session.calls[-1])
 
 
 async def test_alter_configs_does_not_reset_topic_settings_without_a_kafka_config_name(

@@ -127,9 +127,9 @@ class SessionAtClusterVersion:
         self.calls = SimpleNamespace(cluster_version=version)
 
     async def call(self, _method: AnyMethod, request: admin_pb2.CreateTopicRequest, _within_ms: int) -> dict[str, Any]:
-        given: dict[str, Any] = TOPIC_SETTINGS.given(request)
+        given: dict[str, Any] = TOPIC_SETTINGS.explicit_values(request)
         is_large = request.max_batch_bytes > SMALL_BATCH_BYTES
-        if max(TOPIC_SETTINGS.since(TopicSettings(**given)), LARGE_BATCHES * is_large) > self._version:
+        if max(TOPIC_SETTINGS.min_cluster_version(TopicSettings(**given)), LARGE_BATCHES * is_large) > self._version:
             raise ClusterTooOld("not yet")
         return given
 

@@ -117,7 +117,7 @@ def test_incremental_fetch_session_matches_full_fetches(
 def test_fetch_session_is_bound_to_its_id_epoch_and_connection(cluster: FrontEndCluster) -> None:
     async def scenario() -> None:
         topic = await new_topic(cluster, 1)
-        budget = cluster.sim.assemblies[0].local_partitions.budget
+        budget = cluster.sim.node_cores[0].local_partitions.budget
 
         async def ask(kafka: Any, session_id: int, epoch: int) -> tuple[int, int, int]:
             positions = {0: 0} if epoch in (0, -1) else {}
@@ -135,11 +135,11 @@ def test_fetch_session_is_bound_to_its_id_epoch_and_connection(cluster: FrontEnd
             _, second, _ = await ask(kafka, first, 0)
             assert await ask(kafka, first, 2) == (NOT_FOUND, 0, 0)
             assert await ask(kafka, second, -1) == (0, 0, 1)
-            assert (await ask(kafka, second, 1), budget.used) == ((NOT_FOUND, 0, 0), 0)
+            assert (await ask(kafka, second, 1), budget.used_bytes) == ((NOT_FOUND, 0, 0), 0)
             await ask(kafka, 0, 0)
-            assert budget.used
+            assert budget.used_bytes
         await asyncio.sleep(1)  # virtual time
-        assert not budget.used
+        assert not budget.used_bytes
 
     cluster.run(scenario())
 
@@ -192,7 +192,7 @@ def test_revoked_acl_applies_to_an_open_fetch_session(
 def test_new_quota_applies_to_an_open_fetch_session(cluster: FrontEndCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     async def scenario() -> None:
         topic = await new_topic(cluster, 1)
-        monkeypatch.setattr(cluster.sim.assemblies[0].dispatcher.quotas, "_now", asyncio.get_running_loop().time)
+        monkeypatch.setattr(cluster.sim.node_cores[0].dispatcher.quotas, "_now", asyncio.get_running_loop().time)
         async with cluster.kafka_requests(1) as kafka, cluster.grpc() as client:
             session_id = (await fetch_response(kafka, topic, {0: 0}, session_epoch=0)).session_id
             await produce(kafka, topic, 0, LARGE)
@@ -257,7 +257,7 @@ def test_fetch_session_cache_stays_within_its_memory_limit_and_frees_it_on_close
             cache.resume(session, "ann", request(count, session), now_s)
         elif sessions:
             sessions[count % len(sessions)].close()
-        assert sum(len(session.partitions) for session in sessions) * PARTITION_BYTES <= budget.used <= limit
+        assert sum(len(session.partitions) for session in sessions) * PARTITION_BYTES <= budget.used_bytes <= limit
     for session in sessions:
         session.close()
-    assert (budget.used, len(cache)) == (0, 0)
+    assert (budget.used_bytes, len(cache)) == (0, 0)

@@ -15,7 +15,7 @@ import pytest
 
 from raftmq.common.ids import GroupId, Offset, Term
 from raftmq.core.records.kafka_batch import split_batches
-from raftmq.node.partition.partition_reader import Fetched, OffsetBounds
+from raftmq.node.partition.partition_reader import FetchResult, OffsetBounds
 from raftmq.node.scheduling.memory_budget import Purpose, Reservation
 from raftmq.node.scheduling.scheduler import BUDGET_S, Flow, Scheduler
 from raftmq.protocols.kafka.fetch import fetch_reads
@@ -64,12 +64,12 @@ def count(partition: Any) -> int:
 
 def slow_reads(cluster: FrontEndCluster, patch: pytest.MonkeyPatch, delays_s: dict[GroupId, float]) -> Counter[GroupId]:
     """Make the reads of some partitions miss the cache and take time. Return the number of reads of each."""
-    local = cluster.sim.assemblies[0].local_partitions
+    local = cluster.sim.node_cores[0].local_partitions
     reads = Counter[GroupId]()
     read = local.fetch
     cached = local.fetch_cached
 
-    async def delayed(group: GroupId, *arguments: Any, **options: Any) -> Fetched:
+    async def delayed(group: GroupId, *arguments: Any, **options: Any) -> FetchResult:
         reads[group] += 1
         await asyncio.sleep(delays_s.get(group, 0))
         return await read(group, *arguments, **options)
@@ -125,7 +125,7 @@ def test_kafka_fetch_reads_no_log_and_does_little_work_for_partitions_without_re
 
 
 def test_kafka_fetch_returns_stored_batches_unchanged_without_copying_their_payload(cluster: FrontEndCluster) -> None:
-    local = cluster.sim.assemblies[0].local_partitions
+    local = cluster.sim.node_cores[0].local_partitions
 
     async def scenario() -> None:
         topic = await new_topic(cluster, 1)
@@ -142,7 +142,7 @@ def test_kafka_fetch_returns_stored_batches_unchanged_without_copying_their_payl
 
 
 def test_large_fetch_conversion_yields_to_the_event_loop(cluster: FrontEndCluster) -> None:
-    local = cluster.sim.assemblies[0].local_partitions
+    local = cluster.sim.node_cores[0].local_partitions
 
     async def scenario() -> None:
         topic = await new_topic(cluster, 1)
@@ -168,7 +168,7 @@ def test_slow_partition_read_in_a_kafka_fetch_delays_no_other_partition_and_is_n
 ) -> None:
     async def scenario() -> None:
         topic = await new_topic(cluster, 3)
-        budget = cluster.sim.assemblies[0].local_partitions.budget
+        budget = cluster.sim.node_cores[0].local_partitions.budget
         slow = group_of(cluster, topic, 0)
         disk = group_of(cluster, topic, 1)
         reads = slow_reads(cluster, monkeypatch, {slow: 5, disk: 0.005})
@@ -180,7 +180,7 @@ def test_slow_partition_read_in_a_kafka_fetch_delays_no_other_partition_and_is_n
             assert ([count(one) for one in found.values()], now() - began < 0.5) == ([0, 1, 1], True)
             while not (found := await fetch(kafka, topic, {0: 0, 1: 1, 2: 1}, max_wait_ms=500))[0].records:
                 assert (found[0].error_code, found[0].high_watermark) == (0, 1)
-            assert (reads, 5 <= now() - began < 5.5, budget.used) == ({slow: 1, disk: 1}, True, 0)
+            assert (reads, 5 <= now() - began < 5.5, budget.used_bytes) == ({slow: 1, disk: 1}, True, 0)
 
     cluster.run(scenario())
 
@@ -221,7 +221,7 @@ def test_incremental_fetch_returns_ready_partitions_without_waiting_for_a_slow_o
 
 
 def test_pipelined_fetches_yield_to_the_event_loop(cluster: FrontEndCluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    local = cluster.sim.assemblies[0].local_partitions
+    local = cluster.sim.node_cores[0].local_partitions
     events = list[str]()
     offsets = local.offsets
 
@@ -251,20 +251,20 @@ def test_abandoned_fetch_read_releases_its_memory(
 ) -> None:
     async def scenario() -> None:
         topic = await new_topic(cluster, 1)
-        budget = cluster.sim.assemblies[0].local_partitions.budget
+        budget = cluster.sim.node_cores[0].local_partitions.budget
         slow_reads(cluster, monkeypatch, {group_of(cluster, topic, 0): 2})
         async with cluster.kafka(1) as client:
             kafka = Connection(client.reader, client.writer)
             await produce(kafka, topic, 0, LARGE)
             await fetch(kafka, topic, {0: 0})
             await asyncio.sleep(2)
-            assert budget.used == len(LARGE)
+            assert budget.used_bytes == len(LARGE)
             if ending == "seek":
                 assert count((await fetch(kafka, topic, {0: 1}))[0]) == 0
             elif ending == "disconnect":
                 client.writer.close()
             await asyncio.sleep(fetch_reads.KEPT_S if ending == "silence" else 1)
-            assert budget.used == 0
+            assert budget.used_bytes == 0
 
     cluster.run(scenario())
 
@@ -340,7 +340,7 @@ def test_a_long_poll_ends_when_its_topic_can_no_longer_be_read(
 ) -> None:
     async def scenario() -> None:
         topic = await new_topic(cluster, 1)
-        core = cluster.sim.assemblies[0]
+        core = cluster.sim.node_cores[0]
         async with cluster.kafka_requests(1) as kafka, cluster.grpc() as client:
             await produce(kafka, topic, 0, SMALL)
             rules = await allow(cluster, topic, "read")
@@ -363,7 +363,7 @@ def test_kafka_fetch_counts_in_stats_and_against_the_quota(
 ) -> None:
     async def scenario() -> None:
         topic = await new_topic(cluster, 2)
-        core = cluster.sim.assemblies[0]
+        core = cluster.sim.node_cores[0]
         monkeypatch.setattr(core.dispatcher.quotas, "_now", asyncio.get_running_loop().time)
         async with cluster.kafka_requests(1) as kafka, cluster.grpc() as client:
             await produce(kafka, topic, 0, LARGE)
@@ -433,12 +433,12 @@ def test_read_committed_stops_at_an_open_transaction_and_lists_an_aborted_one(cl
 def test_kafka_fetch_returns_an_empty_batch_to_skip_compacted_offsets_at_the_log_end(
     cluster: FrontEndCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def compacted_away(*_arguments: object, **_options: object) -> Fetched:
-        return Fetched([], OffsetBounds(Offset(0), Offset(9), Term(1), Offset(0), Offset(9)), Offset(9))
+    async def compacted_away(*_arguments: object, **_options: object) -> FetchResult:
+        return FetchResult([], OffsetBounds(Offset(0), Offset(9), Term(1), Offset(0), Offset(9)), Offset(9))
 
     async def scenario() -> None:
         topic = await new_topic(cluster, 1)
-        local = cluster.sim.assemblies[0].local_partitions
+        local = cluster.sim.node_cores[0].local_partitions
         monkeypatch.setattr(local, "fetch", compacted_away)
         monkeypatch.setattr(local, "fetch_cached", lambda *_: None)
         async with cluster.kafka_requests(1) as kafka:

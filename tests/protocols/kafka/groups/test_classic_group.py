@@ -28,7 +28,7 @@ def member(name: str, now: float = 0.0, instance: str | None = None, **protocols
 
 def join(group: ClassicGroup, joining: ClassicMember, now: float) -> asyncio.Future:
     if joining.member_id not in group.members:
-        group.promise(joining.member_id, now, SESSION_S)
+        group.reserve_member_id(joining.member_id, now, SESSION_S)
     return group.join(joining, "consumer", now)
 
 
@@ -133,7 +133,7 @@ async def test_classic_group_rejects_unknown_members_and_inconsistent_protocols(
     group = ClassicGroup()
     assert rejection(group.join, member("unknown"), "consumer", 0.0) is ErrorCode.UNKNOWN_MEMBER_ID
     now = await form_stable_group(group, "a")
-    group.promise("b", now, SESSION_S)
+    group.reserve_member_id("b", now, SESSION_S)
     other = member("b", now, roundrobin=b"orders")
     assert rejection(group.join, other, "consumer", now) is ErrorCode.INCONSISTENT_GROUP_PROTOCOL
     assert rejection(group.leave, "c", None, now) is ErrorCode.UNKNOWN_MEMBER_ID

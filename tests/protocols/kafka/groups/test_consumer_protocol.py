@@ -25,7 +25,7 @@ from raftmq.protocols.kafka.groups.find_coordinator import FindCoordinatorHandle
 from raftmq.protocols.kafka.groups.group_admin import GroupToolHandlers
 from raftmq.protocols.kafka.groups.group_coordinators import GroupCoordinators, GroupName
 from raftmq.protocols.kafka.groups.offsets import OffsetHandlers
-from raftmq.protocols.kafka.session import Session
+from raftmq.protocols.kafka.session import KafkaSession
 from raftmq.protocols.kafka.share.share_admin import ShareAdminHandlers
 from raftmq.protocols.kafka.share.share_members import ShareMemberHandlers
 from raftmq.protocols.kafka.share.share_store import ShareGroupStore
@@ -57,7 +57,7 @@ class Clients:
         self.tools = GroupToolHandlers(coordinators, classic, self.members, share)
         self.coordinators = coordinators
         self.node = node
-        self.session = Session(node.calls, CallCounts(), "10.0.0.1", client_id="client")
+        self.session = KafkaSession(node.calls, CallCounts(), "10.0.0.1", client_id="client")
 
     async def beat(self, member: str, epoch: int = 0, owned: list[int] | None = None, **values: Any) -> SimpleNamespace:
         """A heartbeat, with all of a member's settings at epoch 0."""
@@ -187,7 +187,7 @@ async def test_leaving_member_frees_its_partitions_and_a_silent_one_expires(clie
     assert (await clients.beat("b", 2)).assigned == [0, 1, 2]
     assert (await clients.beat("a", first.epoch)).code == ErrorCode.UNKNOWN_MEMBER_ID
     clients.node.clock.now += SESSION_MS + 1
-    clients.node.coordinator.look()
+    clients.node.coordinator.run_maintenance()
     assert (await clients.beat("b", 3)).code in (ErrorCode.FENCED_MEMBER_EPOCH, ErrorCode.UNKNOWN_MEMBER_ID)
 
 
@@ -264,7 +264,7 @@ async def test_new_member_does_not_change_the_majoritys_assignor(clients: Client
     clients.node.cluster.image = replace(clients.node.cluster.image, cluster_version=ASSIGNOR_VOTES)
     for member, assignor in (("a", "range"), ("b", "range"), ("visitor", "uniform")):
         assert (await clients.beat(member, server_assignor=assignor)).code == 0
-    assert clients.coordinators.known(GroupName(GROUP)).assignor is Assignor.RANGE
+    assert clients.coordinators.find_group(GroupName(GROUP)).assignor is Assignor.RANGE
 
 
 async def test_consumers_and_connect_workers_cannot_share_a_group(clients: Clients) -> None:

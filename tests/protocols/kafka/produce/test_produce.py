@@ -178,7 +178,7 @@ def test_throttled_kafka_batches_are_delayed_in_order(
 ) -> None:
     async def scenario() -> None:
         topic = await new_topic(cluster, 1)
-        monkeypatch.setattr(cluster.sim.assemblies[0].dispatcher.quotas, "_now", asyncio.get_running_loop().time)
+        monkeypatch.setattr(cluster.sim.node_cores[0].dispatcher.quotas, "_now", asyncio.get_running_loop().time)
         async with cluster.kafka_requests(1) as kafka, cluster.grpc() as client:
             await client.admin.set_quota("test", produce_bytes_per_s=10_000)
             began = now()
@@ -194,7 +194,7 @@ def test_throttled_kafka_batches_are_delayed_in_order(
 def test_local_produce_fast_path_appends_rejects_keyless_compacted_records_and_skips_unknown_topics(
     cluster: FrontEndCluster,
 ) -> None:
-    core = cluster.sim.assemblies[0]
+    core = cluster.sim.node_cores[0]
     counts = CallCounts()
     client = ClientContext(core.dispatcher, counts)
     checked = check_batch(make_batch([RECORD]), max_batch_bytes=1_000)

@@ -51,7 +51,7 @@ class FakeSession:
             raise answer
         return answer
 
-    def audited(self, _method: AnyMethod, _request: Any, operation: Any) -> Any:
+    def with_audit(self, _method: AnyMethod, _request: Any, operation: Any) -> Any:
         return operation
 
     def authorize(self, method: AnyMethod, request: Any) -> None:

@@ -14,7 +14,7 @@ def attempt(producers: UnknownProducers, *sequences: int, now_s: float = 0.0, ke
     """Send pipelined batches, reject all of them, and return which were allowed to resume."""
     allowed = [producers.may_resume(key, sequence, now_s) for sequence in sequences]
     for sequence in sequences:
-        producers.rejected(key, sequence, now_s)
+        producers.note_rejected(key, sequence, now_s)
     return allowed
 
 
@@ -22,7 +22,7 @@ def test_kafka_producer_unknown_to_the_broker_may_resume_mid_sequence_only_at_it
     producers = UnknownProducers()
     assert attempt(producers, 10, 11, 12) == [False, False, False]
     assert attempt(producers, 10, 11, 12) == [True, False, False]
-    producers.accepted(KEY)
+    producers.note_accepted(KEY)
     assert attempt(producers, 10) == [False]
 
 

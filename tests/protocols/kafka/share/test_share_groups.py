@@ -16,7 +16,7 @@ from raftmq.client.access_rules import AccessRule
 from raftmq.common import rpc_methods
 from raftmq.common.auth.principals import Caller
 from raftmq.core.metadata import share_groups
-from raftmq.core.metadata.feature_gates import CLUSTER_VERSION, SHARE_GROUPS, needed_for
+from raftmq.core.metadata.feature_gates import CLUSTER_VERSION, SHARE_GROUPS, required_version
 from raftmq.core.metadata.image import MetadataImage
 from raftmq.core.metadata.queue_groups import SetQueueGroup
 from raftmq.core.metadata.topics import GROUPS_TOPIC
@@ -24,8 +24,8 @@ from raftmq.core.partition.queues.command_handlers import REJECTED
 from raftmq.errors import DeadlineExceeded, InvalidArgument, QueueFull, UnexpectedVersion
 from raftmq.protocols.kafka import connection, server
 from raftmq.protocols.kafka.admin.configs import GROUP
-from raftmq.protocols.kafka.groups.find_coordinator import coordinated_at
-from raftmq.protocols.kafka.session import Session
+from raftmq.protocols.kafka.groups.find_coordinator import coordinator_group
+from raftmq.protocols.kafka.session import KafkaSession
 from raftmq.protocols.kafka.share import share_fetches, share_members, share_sessions, share_store
 from raftmq.protocols.kafka.share.share_acknowledgements import AcknowledgeType
 from raftmq.protocols.kafka.share.share_configs import DEAD_LETTER_TOPIC, DELIVERY_LIMIT, LOCK_DURATION, OFFSET_RESET
@@ -236,17 +236,17 @@ async def test_new_share_session_survives_the_close_of_the_old_connection(cluste
 
 @simulated
 async def test_closed_share_session_releases_its_records_and_memory(cluster: FrontEndCluster) -> None:
-    budget = cluster.sim.assemblies[0].dispatcher.budget
+    budget = cluster.sim.node_cores[0].dispatcher.budget
     async with joined(cluster, 2) as member:
         await asyncio.sleep(1)
-        used = budget.used
+        used = budget.used_bytes
         await member.fetch()
-        assert budget.used > used
+        assert budget.used_bytes > used
         assert await member.acknowledge(0, ACCEPT, share_session_epoch=7) == ErrorCode.INVALID_SHARE_SESSION_EPOCH
         assert await member.acknowledge(0, ACCEPT, share_session_epoch=-1) == 0
         assert await member.acknowledge(1, ACCEPT) == ErrorCode.SHARE_SESSION_NOT_FOUND
         await asyncio.sleep(1)
-        assert budget.used <= used
+        assert budget.used_bytes <= used
         member.session_epoch = 0
         assert counts(await member.fetch()) == [(1, 2)]
 
@@ -287,7 +287,7 @@ async def test_share_consumer_keeps_the_settings_of_an_existing_queue_group(clus
 
 @simulated
 async def test_quota_delays_share_fetches_without_expiring_locks(cluster: FrontEndCluster, monkeypatch: Any) -> None:
-    monkeypatch.setattr(cluster.sim.assemblies[0].dispatcher.quotas, "_now", asyncio.get_running_loop().time)
+    monkeypatch.setattr(cluster.sim.node_cores[0].dispatcher.quotas, "_now", asyncio.get_running_loop().time)
     async with joined(cluster, 200, {LOCK_DURATION: "2000"}) as member, cluster.grpc() as client:
         await client.admin.set_quota("test", fetch_bytes_per_s=100)
         try:
@@ -370,7 +370,7 @@ async def test_share_release_or_reject_of_a_deleted_record_neither_redelivers_no
         await send(member.kafka, member.topic, 1)
         assert len(await member.fetch(3)) == 3
         await delete_records(cluster, member.topic, 0, 3)
-        cluster.sim.assemblies[0].queues.driver(group_of(cluster, member.topic, 0)).records.clear()
+        cluster.sim.node_cores[0].queues.driver(group_of(cluster, member.topic, 0)).records.clear()
         assert await member.acknowledge(0, ACCEPT, RELEASE, REJECT) == 0
         assert counts(await member.fetch()) == [(3, 1)]
         await asyncio.sleep(5)
@@ -383,7 +383,7 @@ async def test_compaction_hides_old_records_from_new_share_groups_but_keeps_dead
     cluster: FrontEndCluster,
 ) -> None:
     topic = await new_topic(cluster, 1, cleanup_policy="compact", max_compaction_lag_ms=1_000)
-    core = cluster.sim.assemblies[0]
+    core = cluster.sim.node_cores[0]
     async with cluster.kafka_requests(1) as kafka, cluster.grpc() as client:
         for keys in ("aa", "b", "cb", "cd", "a"):
             await produce(kafka, topic, 0, batches.batch_of(records=[(key.encode(), key.encode(), []) for key in keys]))
@@ -400,7 +400,7 @@ async def test_compaction_hides_old_records_from_new_share_groups_but_keeps_dead
         for _ in range(12):  # this keeps the first batch in the cache
             await client.queues.peek(topic, topic + "early", 0, "ready", max_messages=1)
             await asyncio.sleep(10)
-        assert core.replicas.group(group_of(cluster, topic, 0)).machine.whole_from == 8
+        assert core.replicas.group(group_of(cluster, topic, 0)).machine.uncompacted_from == 8
         for member, held in ((await ShareMember(kafka, topic + "late", topic).join(), []), (early, [(2, b"b")])):
             found = [(record.offset, record.value) for _ in range(2) for record in await member.fetch()]
             assert found == [*held, (4, b"b"), (5, b"c"), (6, b"d"), (7, b"a")]
@@ -531,7 +531,7 @@ def test_share_group_expires_only_if_it_has_no_members_grpc_consumers_or_dead_le
                 await members[0].heartbeat()
                 async with client.queue(topic, "worked") as worker:
                     await (await anext(worker)).ack()
-            assert sorted(cluster.sim.assemblies[0].controller.image.share_groups) == ["active", "parked", "worked"]
+            assert sorted(cluster.sim.node_cores[0].controller.image.share_groups) == ["active", "parked", "worked"]
             assert {group.group for group in await client.queues.list_groups(topic)} == set(names) - {"left"}
 
     monkeypatch.setattr(server, "ShareGroupExpiry", lambda *parts: ShareGroupExpiry(*parts[:-1], 24_000))
@@ -685,7 +685,7 @@ async def test_share_group_update_gets_a_version_conflict_if_its_backing_queue_w
 ) -> None:
     """A new queue group may get a seek, which would skip the records of the existing one."""
     async with joined(cluster, 0) as member:
-        image = cluster.sim.assemblies[0].controller.image
+        image = cluster.sim.node_cores[0].controller.image
         group = image.share_groups[member.topic]
         with pytest.raises(UnexpectedVersion):
             share_groups.set_share_group(image, group, group, [SetQueueGroup(member.topic, group.name)])
@@ -695,7 +695,7 @@ def test_share_group_update_is_gated_by_cluster_version_and_rejected_if_based_on
     blank = share_groups.ShareGroupSet("billing")
     group = share_groups.ShareGroupSet("billing", exists=True)
     (event,) = share_groups.set_share_group(MetadataImage(), blank, group, [])
-    assert needed_for(event) == SHARE_GROUPS
+    assert required_version(event) == SHARE_GROUPS
     with pytest.raises(UnexpectedVersion):
         share_groups.set_share_group(MetadataImage().replay(event), blank, group, [])
 
@@ -758,7 +758,7 @@ async def test_share_group_dead_letter_topic_needs_a_write_acl_and_applies_only_
         assert (await configure(kafka, "audit", {DEAD_LETTER_TOPIC: dead})).error_code == ErrorCode.INVALID_CONFIG
         await grant(cluster, "topic", dead, "write")
         assert (await configure(kafka, "audit", {DEAD_LETTER_TOPIC: dead})).error_code == 0
-    monkeypatch.setattr(connection, "Session", lambda *known: Session(*known[:3], Caller.user("admin")))
+    monkeypatch.setattr(connection, "KafkaSession", lambda *known: KafkaSession(*known[:3], Caller.user("admin")))
     async with cluster.kafka_requests(1) as kafka:
         await ShareMember(kafka, "audit", "").heartbeat(subscribed_topic_names=[readable, secret])
     monkeypatch.undo()
@@ -773,7 +773,7 @@ def test_share_group_survives_partition_leader_and_coordinator_changes() -> None
     async def scenario() -> None:
         await create_coordinators(cluster)
         topic = await new_topic(cluster, 1)
-        core = cluster.sim.assemblies[0]
+        core = cluster.sim.node_cores[0]
         async with AsyncExitStack() as stack:
             client = await stack.enter_async_context(cluster.grpc())
             kafka = {node: await stack.enter_async_context(cluster.kafka_requests(node)) for node in NODES}
@@ -788,7 +788,7 @@ def test_share_group_survives_partition_leader_and_coordinator_changes() -> None
             member.session_epoch = 0
             assert counts(await member.fetch()) == [(0, 1), (1, 1)], "long before their locks expire"
 
-            _, partition = core.controller.image.groups[coordinated_at(core.controller.image, GROUPS_TOPIC, topic)]
+            _, partition = core.controller.image.groups[coordinator_group(core.controller.image, GROUPS_TOPIC, topic)]
             await client.cluster.transfer_leader(GROUPS_TOPIC, partition, successor := found.node_id % 3 + 1)
             await asyncio.sleep(1)
             assert (await member.heartbeat(kafka[found.node_id])).error_code == ErrorCode.NOT_COORDINATOR
@@ -803,7 +803,7 @@ def test_share_group_survives_partition_leader_and_coordinator_changes() -> None
 
 async def member_at_the_leader(cluster, kafka, topic, records):
     """Fill a topic of one partition, and return a new member and the leader to which it is connected."""
-    leader = cluster.sim.assemblies[0].replicas.leader_of(group_of(cluster, topic, 0))[0]
+    leader = cluster.sim.node_cores[0].replicas.leader_of(group_of(cluster, topic, 0))[0]
     (found,) = (await kafka[1].call(ApiKey.FIND_COORDINATOR, coordinator_keys=[topic])).coordinators
     await send(kafka[leader], topic, records)
     assert (await configure(kafka[leader], topic, EARLIEST)).error_code == 0

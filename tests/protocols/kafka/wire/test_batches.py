@@ -15,7 +15,7 @@ from raftmq.core.records.batch import (
     make_batch,
     merge_header,
     open_record_set,
-    transaction_end,
+    transaction_marker,
 )
 from raftmq.core.records.column_decoder import first_without_key
 from raftmq.errors import CorruptBatch, InvalidArgument, MessageTooLarge, RaftmqError
@@ -98,7 +98,7 @@ def test_kafka_batch_header_keeps_producer_id_epoch_and_sequence():
 
 @pytest.mark.parametrize("commit", [True, False])
 def test_transaction_marker_is_a_valid_kafka_control_batch(commit):
-    end = transaction_end(ProducerId(7), 3, 5, 1_700_000_000_000, commit=commit)
+    end = transaction_marker(ProducerId(7), 3, 5, 1_700_000_000_000, commit=commit)
     found = types_pb2.StoredBatch(base_offset=9, leader_epoch=3, append_time_ms=1, records=end.payload)
     merge_header(end.header_bytes, into=found.header)
     batch = MemoryRecords(b"".join(kafka_batch.write_batch(found, None))).next_batch()

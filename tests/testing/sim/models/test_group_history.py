@@ -36,24 +36,24 @@ def history(told: History) -> GroupHistory:
 def test_simulator_offset_check_expects_the_higher_of_two_concurrent_commits(
     history: GroupHistory, told: History
 ) -> None:
-    (low,), (high,) = (history.committing("a", 1, {P: offset}) for offset in (5, 10))
-    history.committed(high, Answer.OK)
-    history.committed(low, Answer.OK)
-    history.answered(history.asking(), [P], {P: 10})
+    (low,), (high,) = (history.begin_commit("a", 1, {P: offset}) for offset in (5, 10))
+    history.note_commit_result(high, Answer.OK)
+    history.note_commit_result(low, Answer.OK)
+    history.note_offsets_response(history.begin_offsets_request(), [P], {P: 10})
     assert not group_offsets(told).count
     assert not group_progress(told).count
-    history.answered(history.asking(), [P], {P: 5})
+    history.note_offsets_response(history.begin_offsets_request(), [P], {P: 5})
     assert re.search(r"offset 5 was read at .*, after offset", group_progress(told).violations[0])
 
 
 def test_simulator_offset_check_flags_a_missing_offset_only_for_requested_partitions(
     history: GroupHistory, told: History
 ) -> None:
-    (commit,) = history.committing("a", 1, {P: 5})
-    history.committed(commit, Answer.OK)
-    history.answered(history.asking(), [Partition("t0", 1)], {})
+    (commit,) = history.begin_commit("a", 1, {P: 5})
+    history.note_commit_result(commit, Answer.OK)
+    history.note_offsets_response(history.begin_offsets_request(), [Partition("t0", 1)], {})
     assert not group_offsets(told).count
-    history.answered(history.asking(), [P], {})
+    history.note_offsets_response(history.begin_offsets_request(), [P], {})
     assert "returned nothing, although offset" in group_offsets(told).violations[0]
 
 
@@ -63,36 +63,36 @@ def test_simulator_delivery_check_flags_offset_commits_that_skip_unprocessed_rec
     def violations() -> list[str]:
         return [violation.partition(" at ")[0] for violation in group_delivered(told).violations]
 
-    history.committing("a", 1, {P: 8}, starts={P})
+    history.begin_commit("a", 1, {P: 8}, starts={P})
     assert violations() == ["readers, t0/0: a requested a commit of offset 8"]
-    history.committing("a", 1, {P: 5}, starts={P})
-    history.processed("a", P, 5)
-    history.committing("a", 1, {P: 6})
+    history.begin_commit("a", 1, {P: 5}, starts={P})
+    history.note_processed("a", P, 5)
+    history.begin_commit("a", 1, {P: 6})
     assert len(violations()) == 1
-    history.committing("a", 1, {P: 7})
+    history.begin_commit("a", 1, {P: 7})
     assert violations()[1:] == ["readers, t0/0: a requested a commit of offset 7"]
-    history.committing("b", 2, {P: 7}, starts={P})
+    history.begin_commit("b", 2, {P: 7}, starts={P})
     assert violations()[2:] == ["readers, t0/0: b requested a commit of offset 7"]
 
 
 def test_simulator_ownership_check_flags_reads_by_a_member_with_a_stale_assignment(
     history: GroupHistory, told: History
 ) -> None:
-    history.owns("b", 3, P)
-    history.owns("a", 2, P)
-    history.given("b", P, 0)
+    history.note_assignment("b", 3, P)
+    history.note_assignment("a", 2, P)
+    history.note_returned("b", P, 0)
     assert not group_owners(told).count
-    history.given("a", P, 0)
+    history.note_returned("a", P, 0)
     assert re.search(r": a received records at .* without owning the partition", group_owners(told).violations[0])
 
 
 def test_simulator_fencing_check_flags_a_stale_members_commit_but_not_a_non_members(
     history: GroupHistory, told: History
 ) -> None:
-    history.owns("a", 3, P)
-    (after_all,) = history.committing("", 0, {P: 5})
-    history.committed(after_all, Answer.OK)
+    history.note_assignment("a", 3, P)
+    (after_all,) = history.begin_commit("", 0, {P: 5})
+    history.note_commit_result(after_all, Answer.OK)
     assert not group_fencing(told).count
-    (fenced,) = history.committing("b", 2, {P: 6})
-    history.committed(fenced, Answer.OK)
+    (fenced,) = history.begin_commit("b", 2, {P: 6})
+    history.note_commit_result(fenced, Answer.OK)
     assert "although a had owned the partition" in group_fencing(told).violations[0]

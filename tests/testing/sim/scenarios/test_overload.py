@@ -14,13 +14,13 @@ SEED = 81
 
 def test_overloaded_cluster_keeps_its_leaders_and_acks_producers() -> None:
     result = run_seed(SEED)
-    assert result.passed, result.story()
+    assert result.passed, result.describe_failure()
     assert result.faults["overloaded"]
 
 
 def test_four_slow_voters_do_not_split_votes_repeatedly() -> None:
     result = run_seed(963)
-    assert result.passed, result.story()
+    assert result.passed, result.describe_failure()
     assert result.faults["overloaded"]
 
 

@@ -124,20 +124,20 @@ def test_simulator_catches_injected_transaction_bugs(
 
 def test_metrics_and_readiness_can_be_read_at_every_step_of_an_election(monkeypatch: Patch) -> None:
     """A scrape may arrive between a replica's election and its first commit, when it leads but cannot serve."""
-    turned = SimCluster.turned
+    turned = SimCluster.on_turn
     ages_ms = []
 
     def turn_and_scrape(cluster, process, groups) -> None:
         turned(cluster, process, groups)
         core = process.node_core
-        if core is not None and not all(replica.can_serve() for replica in core.replicas.led.values()):
+        if core is not None and not all(replica.can_serve() for replica in core.replicas.led_replicas.values()):
             parts = NodeParts(process.node.config, CallCounts(), node_core=core, is_serving=True)
             collect(parts)
             parts.readiness()
-            if not any(replica.can_serve() for replica in core.replicas.coordinated.values()):
+            if not any(replica.can_serve() for replica in core.replicas.led_internal_groups.values()):
                 ages_ms.extend(core.transactions.open_ms())
 
-    monkeypatch.setattr(SimCluster, "turned", turn_and_scrape)
+    monkeypatch.setattr(SimCluster, "on_turn", turn_and_scrape)
     expect_clean([run(seed) for seed in range(3)])
     assert ages_ms, "no new coordinator inherited an open transaction"
     assert min(ages_ms) >= 0

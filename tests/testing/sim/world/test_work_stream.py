@@ -104,7 +104,7 @@ def test_lost_request_on_a_queue_receive_stream_times_out_and_falls_back_to_unar
     network.conditions.call_loss = 1.0
     with pytest.raises(DeadlineExceeded, match="timed out waiting for a response"):
         backlog.receive()
-    network.conditions.calm()
+    network.conditions.disable_faults()
     assert [backlog.receive() for _ in range(2)] == [[3], [4]]
     assert (network.stream_receives[ANSWERED], backlog.open_streams) == (2, 0)
 

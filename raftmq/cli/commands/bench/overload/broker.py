@@ -43,7 +43,7 @@ class Broker(ABC):
     async def mark_terms(self) -> None:  # noqa: B027  not every broker shows its elections
         """Begin to count elections."""
 
-    async def elections(self) -> int | None:
+    async def count_elections(self) -> int | None:
         """Return the number of elections since `mark_terms` that no fault caused, or None if it is unknown."""
         return None
 

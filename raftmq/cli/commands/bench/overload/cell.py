@@ -10,7 +10,7 @@ from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from pathlib import Path
 
 from raftmq.cli.commands.bench import resource_usage
-from raftmq.cli.commands.bench.load_processes import Worker, working
+from raftmq.cli.commands.bench.load_processes import Worker, run_workers
 from raftmq.cli.commands.bench.overload.broker import Broker
 from raftmq.cli.commands.bench.overload.own_cluster import OwnCluster
 from raftmq.cli.commands.bench.overload.probes import RECOVERY_SECONDS_MAX, ProbeResults, Probes
@@ -37,7 +37,7 @@ async def measure(cell: Cell, broker: Broker, *, is_small: bool) -> None:
 
         async def begin() -> None:
             load = Probes(cell.protocol, quiet_queue, broker.health_checks)
-            workers = await stack.enter_async_context(working([load]))
+            workers = await stack.enter_async_context(run_workers([load]))
             await broker.mark_terms()
             cpu_before.update(_cpu_seconds(broker.pids))
             probes.extend(workers)
@@ -63,7 +63,7 @@ async def measure(cell: Cell, broker: Broker, *, is_small: bool) -> None:
     async with _step(cell, "counting elections", STEP_SECONDS_MAX):
         if isinstance(broker, OwnCluster):
             broker.check_running()
-        cell.elections = await broker.elections()
+        cell.elections = await broker.count_elections()
     async with _step(cell, "reading the messages back", STEP_SECONDS_MAX):
         await broker.read_back(stage.queues, traffic.tally)
         await broker.read_back([quiet_queue], quiet)

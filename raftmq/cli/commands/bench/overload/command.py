@@ -18,9 +18,9 @@ from raftmq.cli.commands.bench.harness import DIRECTORY, where_the_load_is
 from raftmq.cli.commands.bench.overload import report
 from raftmq.cli.commands.bench.overload.cell import measure
 from raftmq.cli.commands.bench.overload.external_broker import external_broker
-from raftmq.cli.commands.bench.overload.own_cluster import PORTS, own_cluster
+from raftmq.cli.commands.bench.overload.own_cluster import PORTS, run_own_cluster
 from raftmq.cli.commands.bench.overload.report import Cell
-from raftmq.cli.commands.bench.overload.scenarios import Scenario, why_skipped
+from raftmq.cli.commands.bench.overload.scenarios import Scenario, skip_reason
 from raftmq.cli.commands.bench.target_cluster import new_folder
 from raftmq.cli.commands.rabbitmq import amqp_consumer
 from raftmq.cli.exit_codes import CommandError, ExitCode
@@ -103,7 +103,7 @@ def overload(
         if not Path(f"/proc/{pid}").exists():
             raise typer.BadParameter(f"no process has the id {pid}", param_hint="--pid")
     cells = [
-        Cell(protocol, scenario, why_skipped(protocol, scenario, is_external=bool(external)))
+        Cell(protocol, scenario, skip_reason(protocol, scenario, is_external=bool(external)))
         for protocol in dict.fromkeys(protocols or external or Protocol)
         for scenario in dict.fromkeys(scenarios or Scenario)
     ]
@@ -118,10 +118,10 @@ def overload(
             elif not cell.skipped:
                 await _measure_new_nodes(cell, directory, base_port, is_small=small)
             cell.seconds = time.monotonic() - began
-            output.notice(f"{cell.name}: {' '.join([cell.verdict, *cell.misses])} ({cell.seconds:.0f} s)")
+            output.print_notice(f"{cell.name}: {' '.join([cell.verdict, *cell.missed_goals])} ({cell.seconds:.0f} s)")
         output.show_result(report.as_json(cells), report.render(cells), as_json=as_json)
         if not as_json:
-            output.notice(where_the_load_is(own=not external))
+            output.print_notice(where_the_load_is(own=not external))
         if not all(cell.passed for cell in cells):
             raise typer.Exit(ExitCode.FAILED)
 
@@ -132,7 +132,7 @@ async def _measure_new_nodes(cell: Cell, directory: Path, base_port: int | None,
     folder = await asyncio.to_thread(new_folder, directory)
     try:
         with_disk_faults = cell.scenario is Scenario.HUNG_DISK
-        async with own_cluster(cell.protocol, folder, base_port, with_disk_faults=with_disk_faults) as cluster:
+        async with run_own_cluster(cell.protocol, folder, base_port, with_disk_faults=with_disk_faults) as cluster:
             await measure(cell, cluster, is_small=is_small)
     except (CommandError, RaftmqError) as error:
         cell.errors.append(f"the nodes could not be run: {error}")
@@ -157,7 +157,7 @@ def _external_addresses(kafka: str | None, amqp: str | None) -> Mapping[Protocol
             raise typer.BadParameter(str(error), param_hint="--kafka") from None
     if amqp is not None:
         try:
-            urls = [amqp_consumer.Address.parse(url) for url in amqp.split(",")]
+            urls = [amqp_consumer.AmqpUrl.parse(url) for url in amqp.split(",")]
         except ValueError as error:
             raise typer.BadParameter(str(error), param_hint="--amqp") from None
         if any(url.is_tls for url in urls):

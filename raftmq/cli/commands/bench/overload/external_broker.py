@@ -13,7 +13,7 @@ from raftmq.testing.load.client import LOAD_USER, Client, Protocol, by_leader
 from raftmq.testing.load.connections.amqp import AmqpConnection
 from raftmq.testing.load.connections.base import Address, Closed, Queue, Tally
 from raftmq.testing.load.connections.kafka import KafkaConnection
-from raftmq.testing.load.tasks import in_background, run_all, within
+from raftmq.testing.load.tasks import run_all, run_in_background, wait_or_cancel
 from raftmq.testing.load.traffic import Batch, Traffic
 
 SILENCE_SECONDS = 15.0
@@ -56,7 +56,7 @@ class ExternalBroker(Broker):
         missing = tally.acknowledged - tally.read
         clients = [Client(self.protocol, LOAD_USER, read_tally) for _ in range(readers)]
         try:
-            async with in_background(
+            async with run_in_background(
                 client.consume(queues[first::readers], decode=True) for first, client in enumerate(clients)
             ):
                 last_arrival = time.monotonic()
@@ -87,9 +87,9 @@ class ExternalBroker(Broker):
 
         self._admin.close()
         with suppress(Closed):
-            await within(_DELETE_SECONDS, run_all(delete() for _ in range(_READERS)))
+            await wait_or_cancel(_DELETE_SECONDS, run_all(delete() for _ in range(_READERS)))
         if self._created:
-            output.notice(f"some topics or queues could not be deleted, such as {self._created[0]}")
+            output.print_notice(f"some topics or queues could not be deleted, such as {self._created[0]}")
 
 
 @asynccontextmanager

@@ -83,7 +83,7 @@ class OwnCluster(Broker):
         await self._client.exchanges.declare(queue.exchange, "fanout")
         await self._client.exchanges.bind(queue.exchange, topic=queue.name)
 
-    async def after_failover(self, queue: Queue) -> Queue:
+    async def wait_for_failover(self, queue: Queue) -> Queue:
         """Wait until the killed node leads no partition of a queue's topic, and return the queue at its leader."""
 
         def is_led(topic: TopicDescription) -> bool:
@@ -141,11 +141,11 @@ class OwnCluster(Broker):
     async def mark_terms(self) -> None:
         self._before = await self._replicas()
 
-    async def elections(self) -> int:
+    async def count_elections(self) -> int:
         """Count the terms that have passed in the Raft groups that the faulty node did not lead."""
         excused = {replica.group_id for replica in self._before if replica.leader == (self._faulty_node or -1)}
-        before = _terms([replica for replica in self._before if replica.group_id not in excused])
-        return statistics.risen(before, _terms(await self._replicas()))
+        before = _highest_terms([replica for replica in self._before if replica.group_id not in excused])
+        return statistics.total_increase(before, _highest_terms(await self._replicas()))
 
     async def _replicas(self) -> list[ReplicaDescription]:
         nodes = [node for node in self._nodes.nodes if node != self._killed_node]
@@ -187,13 +187,13 @@ class OwnCluster(Broker):
         return self._faulty_node
 
 
-def _terms(replicas: Sequence[ReplicaDescription]) -> dict[int, int]:
+def _highest_terms(replicas: Sequence[ReplicaDescription]) -> dict[int, int]:
     """Return the highest term of each Raft group."""
     return {replica.group_id: replica.term for replica in sorted(replicas, key=lambda replica: replica.term)}
 
 
 @asynccontextmanager
-async def own_cluster(
+async def run_own_cluster(
     protocol: Protocol, folder: Path, base_port: int | None, *, with_disk_faults: bool
 ) -> AsyncIterator[OwnCluster]:
     """Run three nodes in `folder`, on `PORTS` ports from `base_port` on, or on any free ports."""
@@ -216,5 +216,5 @@ async def own_cluster(
             shims[node] = shim.Shim(library, folder / f"{node}.cells")
             launcher.set(node, shims[node].environment)
         nodes.python = str(launcher.path)
-    async with cluster_launcher.started(nodes), connect(nodes.bootstrap, client_id="bench") as admin:
+    async with cluster_launcher.running_cluster(nodes), connect(nodes.bootstrap, client_id="bench") as admin:
         yield OwnCluster(protocol, nodes, admin, shims)

@@ -16,7 +16,7 @@ from raftmq.cli.commands.bench.load_processes import Signals
 from raftmq.common.frozen_dataclass import frozen
 from raftmq.testing.load.client import QUIET_USER, Client, Protocol
 from raftmq.testing.load.connections.base import NUMBER_BYTES, Address, Queue, Tally
-from raftmq.testing.load.tasks import in_background, until, within
+from raftmq.testing.load.tasks import poll_until, run_in_background, wait_or_cancel
 
 PAUSE_SECONDS = 0.05
 NORMAL_SENDS = 20
@@ -69,11 +69,11 @@ class Probes:
         with closing(Client(self.protocol, QUIET_USER, results.tally)) as client:
             for address in self.health_checks.values():
                 await _check_health(address)  # the first request makes a node import its HTTP server
-            async with in_background([self._send_quietly(client, sends)]) as tasks:
-                await until(lambda: len(sends) >= NORMAL_SENDS)
+            async with run_in_background([self._send_quietly(client, sends)]) as tasks:
+                await poll_until(lambda: len(sends) >= NORMAL_SENDS)
                 usual = statistics.median(send.ended - send.began for send in sends)
                 normal = max(NORMAL_FACTOR * usual, NORMAL_SECONDS_MIN)
-                await signals.started()
+                await signals.wait_for_start()
                 sends.clear()
                 tasks += [asyncio.create_task(_watch(*check, results)) for check in self.health_checks.items()]
                 await signals.ending.wait()
@@ -84,7 +84,7 @@ class Probes:
                     are_normal = all(send.began >= ended and send.ended - send.began <= normal for send in last)
                     return len(last) == NORMAL_SENDS and are_normal
 
-                if await within(RECOVERY_SECONDS_MAX, until(has_recovered)):
+                if await wait_or_cancel(RECOVERY_SECONDS_MAX, poll_until(has_recovered)):
                     slow = [send.ended for send in sends if send.ended - send.began > normal]
                     results.recovery_seconds = max([ended, *slow]) - ended
                 else:

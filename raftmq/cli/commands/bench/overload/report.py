@@ -74,12 +74,12 @@ class Cell:
         return f"{self.protocol} {self.scenario}"
 
     @property
-    def misses(self) -> list[str]:
+    def missed_goals(self) -> list[str]:
         return [goal.measurement for goal in GOALS if goal.is_missed_by(getattr(self, goal.measurement))]
 
     @property
     def passed(self) -> bool:
-        return not self.misses and not self.errors
+        return not self.missed_goals and not self.errors
 
     @property
     def verdict(self) -> str:
@@ -87,7 +87,7 @@ class Cell:
             return "skipped"
         if self.errors:
             return "ERROR"
-        if self.misses:
+        if self.missed_goals:
             return "MISSED"
         return "met"
 
@@ -106,20 +106,20 @@ def as_json(cells: Sequence[Cell]) -> dict[str, object]:
         "benchmark": "overload",
         "passed": all(cell.passed for cell in cells),
         "goals": {goal.measurement: {"min" if goal.is_minimum else "max": goal.limit} for goal in GOALS},
-        "cells": [{**asdict(cell), "misses": cell.misses, "passed": cell.passed} for cell in cells],
+        "cells": [{**asdict(cell), "misses": cell.missed_goals, "passed": cell.passed} for cell in cells],
     }
 
 
 def render(cells: Sequence[Cell]) -> RenderableType:
     columns = ["cell", *(f"#{goal.heading}" for goal in GOALS), "goals"]
-    rows = [[cell.name, *(_entry(goal, cell) for goal in GOALS), cell.verdict] for cell in cells]
+    rows = [[cell.name, *(_format_measurement(goal, cell) for goal in GOALS), cell.verdict] for cell in cells]
     table = output.table("raftmq bench overload", columns, [["goal", *map(str, GOALS), ""], *rows], markup=True)
     legend = ["! marks a missed goal.", *(f"{goal.heading}: {goal.meaning}" for goal in GOALS)]
     details = [f"{cell.name}: {line}" for cell in cells for line in cell.details()]
     return output.stack(table, Text("\n".join(legend), style="dim"), Text("\n" + "\n".join(details)))
 
 
-def _entry(goal: Goal, cell: Cell) -> str:
+def _format_measurement(goal: Goal, cell: Cell) -> str:
     value = getattr(cell, goal.measurement)
     if value is None:
         return ""

@@ -18,9 +18,9 @@ from raftmq.cli.commands.bench.overload.broker import Broker
 from raftmq.cli.commands.bench.overload.own_cluster import OwnCluster
 from raftmq.testing.chaos import shim
 from raftmq.testing.load.client import Client, Protocol, by_leader
-from raftmq.testing.load.connections.base import Address, Closed, Connection, Queue, Tally
-from raftmq.testing.load.tasks import in_background, run_all, until, within
-from raftmq.testing.load.traffic import Batch, Traffic, in_turns
+from raftmq.testing.load.connections.base import Address, Closed, LoadConnection, Queue, Tally
+from raftmq.testing.load.tasks import poll_until, run_all, run_in_background, wait_or_cancel
+from raftmq.testing.load.traffic import Batch, Traffic, round_robin_batches
 
 SMALL_DIVISOR = 5
 OVERLOAD_FACTOR = 10
@@ -64,7 +64,7 @@ class Stage:
         """The usual duration of a load."""
         return 3.0 if self.is_small else 10.0
 
-    def scaled(self, full: int) -> int:
+    def scale_down(self, full: int) -> int:
         return full // SMALL_DIVISOR if self.is_small else full
 
     async def create(self, count: int) -> list[Queue]:
@@ -74,7 +74,7 @@ class Stage:
     async def fill(self, messages: int, message_bytes: int) -> None:
         batch_size = min(2000, 250_000 // message_bytes)
         await self.broker.fill(
-            self.traffic, [*islice(in_turns(self.queues, batch_size, message_bytes), messages // batch_size)]
+            self.traffic, [*islice(round_robin_batches(self.queues, batch_size, message_bytes), messages // batch_size)]
         )
 
     def assignments(self, consumers: int) -> list[list[Queue]]:
@@ -83,7 +83,7 @@ class Stage:
             return [self.queues] * consumers
         return [[queue] for queue in islice(cycle(self.queues), consumers)]
 
-    def bystander(self, *queues: Queue) -> Address:
+    def bystander_node(self, *queues: Queue) -> Address:
         """Return a node that leads neither the quiet client's queue nor `queues`."""
         leaders = [queue.address for queue in (self.quiet_queue, *queues)]
         return next(address for address in self.broker.addresses if address not in leaders)
@@ -94,32 +94,32 @@ async def catch_up(stage: Stage) -> None:
     more data than a node has memory.
     """
     is_log = stage.traffic.kind.is_log
-    messages = stage.scaled(240_000 if is_log else 150_000)
+    messages = stage.scale_down(240_000 if is_log else 150_000)
     consumers = 50 if stage.is_small else 100
     await stage.create(24 if is_log else 50)
     await stage.fill(messages, 200 if is_log else 4000)
     await stage.begin()
     tally = stage.traffic.tally
     wanted = len(tally.acknowledged) * (consumers if is_log else 1)
-    async with stage.traffic.consuming(stage.assignments(consumers)):
-        await within(stage.seconds, until(lambda: tally.deliveries >= wanted))
+    async with stage.traffic.run_consumers(stage.assignments(consumers)):
+        await wait_or_cancel(stage.seconds, poll_until(lambda: tally.deliveries >= wanted))
     stage.load = f"{consumers} consumers received {tally.deliveries:,} of {wanted:,} messages"
 
 
 async def burst(stage: Stage) -> None:
     """One application sends a burst to many queues that have consumers, without waiting for acknowledgements."""
-    queues = await stage.create(stage.scaled(1000))
-    batches = [*islice(in_turns(queues, 2, 1000), 30 * len(queues))]
+    queues = await stage.create(stage.scale_down(1000))
+    batches = [*islice(round_robin_batches(queues, 2, 1000), 30 * len(queues))]
     messages = 2 * len(batches)
     tally = stage.traffic.tally
 
     async def send_and_drain() -> None:
         await stage.traffic.send(batches, len(batches))
-        await until(lambda: tally.deliveries >= messages)
+        await poll_until(lambda: tally.deliveries >= messages)
 
     await stage.begin()
-    async with stage.traffic.consuming([queues[first::36] for first in range(36)]):
-        await within(2 * stage.seconds, send_and_drain())
+    async with stage.traffic.run_consumers([queues[first::36] for first in range(36)]):
+        await wait_or_cancel(2 * stage.seconds, send_and_drain())
     stage.load = (
         f"of {messages:,} messages for {len(queues):,} queues or partitions, {len(tally.acknowledged):,} were "
         f"acknowledged and {tally.deliveries:,} delivered"
@@ -131,11 +131,11 @@ async def tenfold(stage: Stage) -> None:
     queues = await stage.create(6)
     traffic = stage.traffic
     batch_messages = 10
-    batches = in_turns(queues, batch_messages, 1000)
+    batches = round_robin_batches(queues, batch_messages, 1000)
     await stage.begin()
     best = 0.0
     for in_flight in (12, 48, 192):
-        async with in_background([traffic.send(batches, in_flight)]):
+        async with run_in_background([traffic.send(batches, in_flight)]):
             best = max(best, (await traffic.rates(stage.seconds / 18, stage.seconds / 6)).acknowledged)
     offered = OVERLOAD_FACTOR * best
     rates = await traffic.offer(batches, offered / batch_messages, stage.seconds * 2 / 3)
@@ -152,16 +152,18 @@ async def large(stage: Stage) -> None:
     """
     queues = await stage.create(12)
     kind = stage.traffic.kind
-    compressed = [Batch(queue, 32, 500_000, is_compressed=True) for queue in islice(cycle(queues), stage.scaled(60))]
+    compressed = [
+        Batch(queue, 32, 500_000, is_compressed=True) for queue in islice(cycle(queues), stage.scale_down(60))
+    ]
     size = kind.large_message_bytes
-    batches = [*islice(in_turns(queues, 1, size), stage.scaled(400_000_000) // size)]
+    batches = [*islice(round_robin_batches(queues, 1, size), stage.scale_down(400_000_000) // size)]
     await stage.broker.fill(stage.traffic, compressed[: len(compressed) // 2 if kind.is_log else None])
     await stage.begin()
     loads = [stage.traffic.send(batches, 48)]
     if kind.is_log:
         loads.append(stage.traffic.send(compressed[len(compressed) // 2 :], 12))
-    async with stage.traffic.consuming(stage.assignments(24), decode=stage.traffic.protocol is Protocol.GRPC):
-        await within(stage.seconds, run_all([*loads, asyncio.sleep(stage.seconds / 2)]))
+    async with stage.traffic.run_consumers(stage.assignments(24), decode=stage.traffic.protocol is Protocol.GRPC):
+        await wait_or_cancel(stage.seconds, run_all([*loads, asyncio.sleep(stage.seconds / 2)]))
     tally = stage.traffic.tally
     stage.load = (
         f"{len(tally.acknowledged):,} messages of 500 kB (compressed) and {size // 1000:,} kB were acknowledged, and "
@@ -173,7 +175,7 @@ async def publishers(stage: Stage) -> None:
     """Many publishers each send a burst of large messages to one node, together more than it has memory."""
     (queue,) = await stage.create(1)
     traffic = stage.traffic
-    count = stage.scaled(300)
+    count = stage.scale_down(300)
     share = 20
     batch = Batch(queue, 1, 100_000)
     in_flight = 4 if traffic.kind.is_pipelined else 1
@@ -185,7 +187,7 @@ async def publishers(stage: Stage) -> None:
 
     began = time.monotonic()
     with traffic.clients(count) as clients:
-        is_done = await within(PUBLISHERS_SECONDS_MAX, run_all(map(publish, in_flight * clients)))
+        is_done = await wait_or_cancel(PUBLISHERS_SECONDS_MAX, run_all(map(publish, in_flight * clients)))
     stage.load = (
         f"of {share * count:,} messages of 100 kB from {count} publishers, {len(traffic.tally.acknowledged):,} were "
         f"acknowledged in {time.monotonic() - began:.1f} s"
@@ -200,20 +202,20 @@ async def exchange(stage: Stage) -> None:
     (queue,) = await stage.create(1)
     for bound in (queue, stage.quiet_queue):
         await stage.broker.bind_to_exchange(bound)
-    calls = stage.scaled(3600)
+    calls = stage.scale_down(3600)
     flooded = replace(queue, address=stage.quiet_queue.address)
     await stage.begin()
-    await within(stage.seconds, stage.traffic.send(in_turns([flooded], 1, 100), calls))
+    await wait_or_cancel(stage.seconds, stage.traffic.send(round_robin_batches([flooded], 1, 100), calls))
     stage.load = f"with {calls:,} calls in flight, {len(stage.traffic.tally.acknowledged):,} were acknowledged"
 
 
 async def stalled(stage: Stage) -> None:
     """Consumers ask for a backlog and stop reading their sockets, while a producer goes on."""
     queues = await stage.create(24)
-    consumers = stage.scaled(300)
-    await stage.fill(stage.scaled(4000), 100_000)
+    consumers = stage.scale_down(300)
+    await stage.fill(stage.scale_down(4000), 100_000)
     await stage.begin()
-    connections: list[Connection] = []
+    connections: list[LoadConnection] = []
 
     async def stall(client: Client, assigned: Sequence[Queue]) -> None:
         for address, led in by_leader(assigned).items():
@@ -225,7 +227,9 @@ async def stalled(stage: Stage) -> None:
 
     with stage.traffic.clients(consumers) as clients:
         stalls = map(stall, clients, stage.assignments(consumers))
-        await within(stage.seconds, run_all([*stalls, stage.traffic.send(in_turns(queues, 1, 10_000), 1)]))
+        await wait_or_cancel(
+            stage.seconds, run_all([*stalls, stage.traffic.send(round_robin_batches(queues, 1, 10_000), 1)])
+        )
         # A client learns that its connection was closed only after it has read what came before.
         for connection in connections:
             connection.set_reading(is_reading=True)
@@ -236,21 +240,21 @@ async def stalled(stage: Stage) -> None:
 async def reconnect(stage: Stage) -> None:
     """Many clients connect at once and send a message each. Then all lose their connections, and do so again."""
     queues = await stage.create(6)
-    count = stage.scaled(2000)
+    count = stage.scale_down(2000)
     waves = 3
     traffic = stage.traffic
     await stage.begin()
 
     async def connect_in_waves(clients: Sequence[Client]) -> None:
         for _ in range(waves):
-            pairs = zip(clients, in_turns(queues, 1, 100), strict=False)
+            pairs = zip(clients, round_robin_batches(queues, 1, 100), strict=False)
             await run_all(client.send(batch.queue, traffic.values(batch)) for client, batch in pairs)
             for client in clients:
                 client.close()
 
     began = time.monotonic()
     with traffic.clients(count) as clients:
-        await within(2 * stage.seconds, connect_in_waves(clients))
+        await wait_or_cancel(2 * stage.seconds, connect_in_waves(clients))
     stage.load = (
         f"{count:,} clients connected {waves} times, and {len(traffic.tally.acknowledged):,} of {waves * count:,} "
         f"messages were acknowledged in {time.monotonic() - began:.1f} s"
@@ -271,9 +275,9 @@ async def dead_node(stage: Stage) -> None:
         victim = queue.address
     else:
         queue = max(queues, key=lambda queue: queue.address == stage.quiet_queue.address)
-        victim = stage.bystander(queue)
+        victim = stage.bystander_node(queue)
     stage.queues = [queue]
-    messages = stage.scaled(200_000)
+    messages = stage.scale_down(200_000)
     await stage.fill(messages, 30)
     # A share session holds at most 10,000 records. SQS leases ten in a request, so it also needs more time.
     workers = 32 if traffic.protocol in (Protocol.KAFKA, Protocol.SQS) else 1
@@ -285,21 +289,21 @@ async def dead_node(stage: Stage) -> None:
     expiry = time.monotonic() + lease_seconds
     held = Tally()
     with traffic.clients(workers, tally=held) as clients:
-        async with in_background(client.hold(replace(queue, address=victim), expiry) for client in clients):
-            await within(leasing_seconds, until(lambda: len(held.read) >= messages))
+        async with run_in_background(client.hold(replace(queue, address=victim), expiry) for client in clients):
+            await wait_or_cancel(leasing_seconds, poll_until(lambda: len(held.read) >= messages))
             # From here on, the fault closes these workers' connections.
             traffic.tally.closed += held.closed
             traffic.tally.first_close = traffic.tally.first_close or held.first_close
             await stage.broker.kill(victim)
-    queue = await stage.broker.after_failover(queue)
+    queue = await stage.broker.wait_for_failover(queue)
     if traffic.protocol is Protocol.AMQP:
         expiry = time.monotonic() + AMQP_LEASE_GRACE_SECONDS
     elif is_kafka:
         expiry = time.monotonic() + lease_seconds
     with traffic.clients(workers) as clients:
-        async with in_background(client.hold(queue, expiry + 3600) for client in clients):
+        async with run_in_background(client.hold(queue, expiry + 3600) for client in clients):
             timeout = expiry - time.monotonic() + max(stage.seconds / 2, 5)
-            await within(timeout, until(lambda: len(traffic.tally.read) >= messages))
+            await wait_or_cancel(timeout, poll_until(lambda: len(traffic.tally.read) >= messages))
     stage.load = (
         f"the killed node's workers held {len(held.read):,} leases, and {len(held.read & traffic.tally.read):,} of "
         "those messages were delivered again"
@@ -309,13 +313,13 @@ async def dead_node(stage: Stage) -> None:
 async def hung_disk(stage: Stage) -> None:
     """One node's syncs hang, while producers write more than it has memory to the queues that the other nodes lead."""
     assert isinstance(stage.broker, OwnCluster)
-    victim = stage.bystander()
-    queues = [queue for queue in await stage.create(stage.scaled(240)) if queue.address != victim]
+    victim = stage.bystander_node()
+    queues = [queue for queue in await stage.create(stage.scale_down(240)) if queue.address != victim]
     seconds = max(6, 1.5 * stage.seconds)
     await stage.begin()
-    batches = islice(in_turns(queues, 4, 100_000), stage.scaled(1750))
-    await run_all([stage.broker.hang_disk(victim, seconds), within(seconds, stage.traffic.send(batches, 48))])
-    is_in_sync = await within(2 * stage.seconds, stage.broker.wait_in_sync(queues))
+    batches = islice(round_robin_batches(queues, 4, 100_000), stage.scale_down(1750))
+    await run_all([stage.broker.hang_disk(victim, seconds), wait_or_cancel(seconds, stage.traffic.send(batches, 48))])
+    is_in_sync = await wait_or_cancel(2 * stage.seconds, stage.broker.wait_in_sync(queues))
     stage.load = (
         f"{len(stage.traffic.tally.acknowledged) // 10:,} MB were acknowledged while the disk hung for {seconds:g} s"
         + ("" if is_in_sync else f", and its node had not caught up {2 * stage.seconds:g} s later")
@@ -336,7 +340,7 @@ SCENARIOS: Mapping[Scenario, Callable[[Stage], Awaitable[None]]] = {
 }
 
 
-def why_skipped(protocol: Protocol, scenario: Scenario, *, is_external: bool) -> str | None:
+def skip_reason(protocol: Protocol, scenario: Scenario, *, is_external: bool) -> str | None:
     """Return why a cell cannot run, or None if it can."""
     if scenario is Scenario.EXCHANGE and protocol is not Protocol.GRPC:
         return "it floods a method of gRPC"
