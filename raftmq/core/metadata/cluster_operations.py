@@ -153,6 +153,8 @@ def drain_node(image: MetadataImage, node: NodeId, in_sync: InSync, wall_ms: int
                 "replicas",
                 field="node_id",
             )
+    if not node_record.parent:
+        _check_hosts_remain_for_replicas(image)
     return [operation_started(image, OperationKind.DRAIN_NODE, node, wall_ms, node_record.id, moves=len(held))]
 
 
@@ -670,6 +672,18 @@ def _check_not_moving(topic: TopicRecord, partition: PartitionRecord) -> None:
             f"{topic.name}: wait until that move has finished",
             field="partition",
         )
+
+
+def _check_hosts_remain_for_replicas(image: MetadataImage) -> None:
+    """Reject the drain of a host that a topic needs. Concurrent drains would otherwise count on the same free node."""
+    staying = image.hosts - 1
+    for topic in image.topics.values():
+        if topic.replicas > staying:
+            raise PreconditionFailed(
+                f"only {staying} nodes would remain that are not drained, but {topic.name} has {topic.replicas} "
+                "replicas: add a node first",
+                field="node_id",
+            )
 
 
 def _check_enough_nodes_remain(image: MetadataImage, node: NodeId) -> None:

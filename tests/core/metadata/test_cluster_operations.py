@@ -76,6 +76,17 @@ def in_sync(image: MetadataImage) -> dict[GroupId, list[NodeId]]:
     }
 
 
+@pytest.mark.parametrize("second_has_a_replica", [True, False])
+def test_two_drains_cannot_count_on_the_same_free_node(second_has_a_replica: bool) -> None:
+    image = cluster(5)
+    image = replayed(image, topics.create_topic(image, CreateTopic("orders", 1, 4), POLICY))
+    first, holder, *_ = holders = [replica.node for replica in partition(image).replicas]
+    (free,) = image.nodes.keys() - holders
+    image = replayed(image, cluster_operations.drain_node(image, first, in_sync(image), 1))
+    with pytest.raises(PreconditionFailed, match="only 3 nodes would remain that are not drained, but orders has 4"):
+        cluster_operations.drain_node(image, holder if second_has_a_replica else free, in_sync(image), 2)
+
+
 def test_node_decommission_moves_other_replicas_while_one_partition_has_no_target_node() -> None:
     image = cluster(4)
     for name, replicas in (("everywhere", 4), ("orders", 2)):
