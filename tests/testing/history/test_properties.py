@@ -6,8 +6,10 @@ import pytest
 
 from raftmq.testing.chaos.experiment import DEFAULT_CHECKS
 from raftmq.testing.history import properties
+from raftmq.testing.history.jsonl_recorder import from_events
 from raftmq.testing.history.properties.check_result import KEPT_MAX
 from raftmq.testing.history.properties.log_integrity import fingerprints
+from raftmq.testing.history.properties.order import poll_order
 from raftmq.testing.history.properties.recovery_limits import Bounds
 from raftmq.testing.history.properties.topics import HEARD_WITHIN_US
 from tests.testing.history.events import (
@@ -17,6 +19,7 @@ from tests.testing.history.events import (
     fault,
     final,
     good,
+    history,
     latest,
     observe,
     poll,
@@ -168,6 +171,13 @@ def test_poll_order_check_flags_a_skipped_record() -> None:
     found = run("poll-order", poll(0, 10, t=1), poll(2, 12, t=2), final(10, 11, 12))
     assert found.count == 1
     assert found.violations[0].endswith("received offset 2 after offset 0, skipping offset 1")
+
+
+@pytest.mark.parametrize(("given_up", "violations"), [({1, 2}, 0), ({1}, 1), ({2}, 1)])
+def test_poll_order_check_allows_skipping_only_the_offsets_that_were_given_up(given_up, violations) -> None:
+    recorded = from_events(history(poll(0, 10, t=1), poll(3, 13, t=2), final(10, 11, 12, 13)))
+    recorded.given_up[P] = given_up
+    assert poll_order(recorded).count == violations
 
 
 def test_poll_order_check_allows_a_restarted_consumer_to_reread_earlier_offsets() -> None:

@@ -142,7 +142,8 @@ def _check_stored_epochs(history: History, findings: Findings) -> None:
 def poll_order(history: History) -> Findings:
     """L8. A consumer receives a partition's records in order, from the offset that it requested.
 
-    Within a session, offsets grow by one, none is repeated, and none that is in the log is skipped.
+    Within a session, offsets grow by one, none is repeated, and none that is in the log is skipped, unless an
+    operator has given it up.
     """
     findings = Findings()
     polls = history.polls
@@ -164,10 +165,12 @@ def poll_order(history: History) -> Findings:
 
 
 def _first_skipped(history: History, partition: int, before: int, offset: int) -> int | None:
+    given_up = history.given_up.get(history.name(partition), ())
+    skipped = (between for between in range(before + 1, offset) if between not in given_up)
     log = history.final.get(partition)
     if log is None:
-        return None if partition in history.sparse else before + 1
-    return next((o for o in range(before + 1, offset) if log.at(o) is not None), None)
+        return None if partition in history.sparse else next(skipped, None)
+    return next((between for between in skipped if log.at(between) is not None), None)
 
 
 Fact = tuple[int, int, int, str]

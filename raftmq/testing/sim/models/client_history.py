@@ -224,8 +224,6 @@ class Oracle:
         self.counts["records consumed"] += 1
         self._polled.update(b"%b %d %b\n" % (client.encode(), record.offset, record.value or b""))
         session, following = self._positions.get((client, partition), (0, -1))
-        while expected < record.offset and expected in self.record.given_up.get(partition_name(partition), ()):
-            expected += 1
         session += expected != following
         reader = self.record.readers.number_for(f"{client} of {partition_name(partition)} session {session}")
         at = self.record.partitions.number_for(partition_name(partition))
