@@ -47,6 +47,12 @@ class MetadataLookup:
         partitions = 1 if located is None else len(located[0].partitions)
         return SettingsContext(partitions, image.cluster_version, controller.cluster_id)
 
+    def queue_ids_of(self, group: GroupId) -> list[QueueId]:
+        """Return the queue groups of the partition of Raft group `group`, as far as this node knows."""
+        image = self._controller().image
+        located = image.partition(group)
+        return [] if located is None else [QueueId(record.id) for record in image.queue_groups_of(located[0].topic_id)]
+
     def find_queue_groups(self, group: GroupId) -> TopicGroups | None:
         """Return the work queues (queue groups) that the partition of Raft group `group` should have, or None if the
         partition is unknown or this node's metadata may be outdated.

@@ -24,13 +24,13 @@ reaches the age limit (``_idle_for_ms``). So idle partitions cost nothing.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace
 from typing import TypeVar
 
 from raftmq.common.aligned_timers import turn_after
 from raftmq.common.frozen_dataclass import frozen
-from raftmq.common.ids import GroupId, LogIndex, Offset, Tick
+from raftmq.common.ids import GroupId, LogIndex, Offset, QueueId, Tick
 from raftmq.core.consumer_groups import commands as group_commands
 from raftmq.core.consumer_groups.commands import Trim
 from raftmq.core.consumer_groups.state_machine import GroupsMachine
@@ -160,6 +160,7 @@ class LogMaintenance:
         self.changed_queues: set[GroupId] = set()
         """Partitions with queue groups that have made progress. ``QueueMaintenance`` empties this set."""
         self._hold: Callable[[GroupId, Offset], bool] = lambda group, below: True
+        self._queue_ids_of: Callable[[GroupId], Iterable[QueueId]] = lambda group: ()
         self.compactor = Compactor(lambda group, below: self._hold(group, below))
         self.overflows = Overflows()
         """Counts of the records that depth limits rejected or dropped."""
@@ -236,6 +237,19 @@ class LogMaintenance:
         """
         self._hold = hold
 
+    def wait_for_queue_groups(self, queue_ids_of: Callable[[GroupId], Iterable[QueueId]]) -> None:
+        """Set the callback that lists a partition's queue groups according to the metadata, even if it is outdated.
+
+        Nothing is removed or compacted until the partition has registered them all, because only then does it know
+        which records they need. ``QueueMaintenance`` registers them once this node's metadata is current.
+        """
+        self._queue_ids_of = queue_ids_of
+
+    def _lacks_queue_group(self, replica: Replica) -> bool:
+        machine = replica.machine
+        registered = machine.queues.groups if isinstance(machine, PartitionMachine) else {}
+        return any(queue not in registered for queue in self._queue_ids_of(replica.id))
+
     def on_leadership_began(self, group_id: GroupId) -> None:
         """Record that this node has begun to lead the Raft group."""
         self._changed.add(group_id)
@@ -307,14 +321,16 @@ class LogMaintenance:
             group = self._hosted.get(group_id)
             if group is None or group.leadership is None:
                 continue
-            if (
-                self._propose(group, self._retention.get(group_id), now, wall_ms)
-                or self._compact(group, now, wall_ms)
-                or self.checkpoint_clock(group, now, wall_ms)
-            ):
+            if self._propose_removal(group, now, wall_ms) or self.checkpoint_clock(group, now, wall_ms):
                 proposed.append(group_id)
             self._deadlines.set(group, self._idle_for_ms(group, now, wall_ms), now, wall_ms)
         return proposed
+
+    def _propose_removal(self, replica: Replica, now: Tick, wall_ms: int) -> bool:
+        if self._lacks_queue_group(replica):
+            return False
+        retention = self._retention.get(replica.id)
+        return self._propose(replica, retention, now, wall_ms) or self._compact(replica, now, wall_ms)
 
     def _idle_for_ms(self, replica: Replica, now: Tick, wall_ms: int) -> int | None:
         """Return the milliseconds until a partition's leader next has maintenance to propose, assuming that its log and

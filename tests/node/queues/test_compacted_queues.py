@@ -74,3 +74,27 @@ def test_delete_on_ack_removes_nothing_while_topic_settings_are_unknown(prices: 
     prices.node_core(prices.lead).maintenance.clear_settings(GROUP)
     prices.write_and_acknowledge()
     assert prices.read(0) == PRICES
+
+
+@pytest.mark.parametrize(
+    "settings", [{"cleanup_policy": "compact", "max_compaction_lag_ms": 100}, {"retention_ms": 100}], ids=str
+)
+def test_records_stay_until_the_partition_has_registered_every_queue_group(
+    prices: Prices, monkeypatch: pytest.MonkeyPatch, settings: dict[str, Value]
+) -> None:
+    prices.alter(**settings)
+    with monkeypatch.context() as while_the_controller_has_no_leader:
+        maintenance = prices.node_core(prices.lead).queue_maintenance
+        while_the_controller_has_no_leader.setattr(maintenance, "_groups_of", lambda _: None)
+        prices.add_group(QueueSettings(retention="delete_on_ack"))
+        for value in PRICES.values():
+            prices.put(0, value)
+        prices.pass_time(2 * TRIMMED_S)
+        assert not prices.machine.queues.groups
+        assert prices.read(0) == PRICES
+    prices.until(lambda: bool(prices.machine.queues.groups))
+    queues = prices.node_core(prices.lead).queues
+    for _ in PRICES:
+        (token,) = tokens_of(prices.do(prices.lead, receive(queues, prices.known)))
+        prices.do(prices.lead, settle(queues, prices.known, [token], SettleKind.ACK))
+    prices.until(lambda: prices.machine.log_start_offset > 0 or prices.machine.compaction_target is not None)
