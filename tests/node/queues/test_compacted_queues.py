@@ -94,7 +94,7 @@ def test_records_stay_until_the_partition_has_registered_every_queue_group(
         assert prices.read(0) == PRICES
     prices.until(lambda: bool(prices.machine.queues.groups))
     queues = prices.node_core(prices.lead).queues
-    for _ in PRICES:
-        (token,) = tokens_of(prices.do(prices.lead, receive(queues, prices.known)))
-        prices.do(prices.lead, settle(queues, prices.known, [token], SettleKind.ACK))
+    tokens = tokens_of(prices.do(prices.lead, receive(queues, prices.known)))
+    assert len(tokens) == len(PRICES)
+    prices.do(prices.lead, settle(queues, prices.known, tokens, SettleKind.ACK))
     prices.until(lambda: prices.machine.log_start_offset > 0 or prices.machine.compaction_target is not None)
